@@ -43,6 +43,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
     for feature in Feature::ALL {
         assert!(report.coverage.runs_with(&[features(&[*feature])]) > 0, "no run had {feature:?}");
     }
+    assert!(report.coverage.runs_with(&[features(&[Feature::MemoryLimit])]) >= 100, "too few runs with a limit");
     let restarts = Factors::of(&[], RESTART_FAULTS).union(Factors::of(&[], DISK_FAULTS));
     let transactions = features(&[Feature::Pairs, Feature::Lists, Feature::StringGroups, Feature::QueueGroups]);
     for sets in [[features(&[Feature::Migrations]), restarts], [transactions, Factors::of(&[], &[Fault::FullMemory])]] {
@@ -86,6 +87,13 @@ fn invariants_hold_under_drawn_features_and_faults() {
     ] {
         assert!(counted(&report, event) >= least, "fewer than {least} {event}");
     }
+}
+
+#[test]
+fn a_full_cache_serves_through_trouble_at_one_node() {
+    run(0..8, Focus::on(&[Feature::LowLoad], &[Fault::FullCache]));
+    let report = run(0..8, Focus::on(&[Feature::LowLoad], &[Fault::InterruptedResync]));
+    assert!(counted(&report, "resyncs interrupted after stale items were discarded") >= 2);
 }
 
 /// The time is checked in `outages::failover`.

@@ -157,6 +157,22 @@ groups:
           summary: "Mirror {{ $labels.mirror }} reports a problem, or its target refuses keys"
           description: "The target may differ from this cluster. See `larder status` and the mirror's output."
 
+      - alert: LarderReplicaResyncing
+        expr: larder_replicas_resyncing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been resyncing for ten minutes"
+          description: "Stop no other node. Check the CPU and the network of this one."
+
+      - alert: LarderSnapshotsRestart
+        expr: increase(larder_snapshot_readers_revoked_total[15m]) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "Checkpoints, backups or snapshots of {{ $labels.instance }} cannot keep up with the writes"
+          description: "Its log says which. Check the speed of its disk and its network."
+
       - alert: LarderClientsNearLimit
         expr: larder_connected_clients > 0.9 * larder_maxclients
         for: 5m

@@ -6,7 +6,7 @@ use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, operator, outages, panics, power, restarts, saved_keys, timed};
+use super::{absences, full_cache, operator, outages, panics, power, restarts, saved_keys, timed};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -127,6 +127,10 @@ factors! {
         Failover: "failover", 12;
         /// Nodes are away for a long time while others come and go.
         Absence: "absence", 35;
+        /// One node of a full cache has trouble, which the clients of the others must not notice.
+        FullCache: "full-cache", 25;
+        /// Nodes fail while a replica has discarded its stale items for a snapshot.
+        InterruptedResync: "interrupted-resync", 15;
     }
 }
 
@@ -163,7 +167,12 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::SavedKeys,
     Fault::Failover,
     Fault::Absence,
+    Fault::FullCache,
+    Fault::InterruptedResync,
 ];
+
+/// Scenarios that fill a larger memory with their own keys.
+pub const FULL_CACHES: &[Fault] = &[Fault::FullCache, Fault::InterruptedResync];
 
 /// The faults of a run.
 #[derive(Debug, Clone)]
@@ -304,6 +313,8 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::SavedKeys => saved_keys::run(cluster, plan).await,
         Fault::Failover => outages::failover(cluster, index, no).await,
         Fault::Absence => absences::run(Arc::clone(cluster)).await,
+        Fault::FullCache => full_cache::trouble_at_one_node(cluster, index, no).await,
+        Fault::InterruptedResync => full_cache::interrupt_resync(cluster, index, no).await,
         Fault::Storm => storm(cluster, plan),
     }
 }

@@ -20,6 +20,7 @@ mod disk;
 mod extras;
 mod faults;
 mod forwarding;
+mod full_cache;
 mod groups;
 mod invariants;
 mod judge;

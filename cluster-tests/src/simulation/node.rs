@@ -216,6 +216,7 @@ impl Node {
         let stats = Arc::new(Stats::new(table::named().len()));
         let maintenance =
             Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(budget), Arc::clone(&stats));
+        budget.scale_down();
         maintenance.protect(|| settings.protected.into());
         maintenance.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
         spawn(Arc::clone(&maintenance).run());

@@ -2,7 +2,7 @@
 
 use super::client::{KINDS, KeyKind, Load, Scripts};
 use super::disk::Persistence;
-use super::faults::{Fault, OUTAGES, PANICS, Plan, RESTART_FAULTS, SCENARIOS};
+use super::faults::{FULL_CACHES, Fault, OUTAGES, PANICS, Plan, RESTART_FAULTS, SCENARIOS};
 use super::network::{NetworkConditions, below, chance};
 use super::node::NodeSettings;
 use super::runtime::MachineClock;
@@ -37,7 +37,7 @@ impl Shape {
             Some(nodes) => (nodes, 12),
             None => draw_size(factors),
         };
-        let is_quiet = factors.has_any(OUTAGES) || factors.has_any(&[Fault::Failover]);
+        let is_quiet = factors.has_any(OUTAGES) || factors.has_any(&[Fault::Failover, Fault::FullCache]);
         let conditions = match below(3) {
             _ if is_quiet => NetworkConditions::FAIR,
             0 => NetworkConditions::FAIR,
@@ -80,7 +80,11 @@ impl Shape {
         let (migrates, is_limited) = (self.has(Feature::Migrations), self.has(Feature::MemoryLimit));
         let partitions = usize::from(self.partitions) + if migrates { 12 } else { 0 };
         NodeSettings {
-            memory_bytes: if is_limited { MEMORY_BYTES.0 + MEMORY_BYTES.1 * partitions } else { 0 },
+            memory_bytes: match is_limited {
+                true if self.factors.has_any(FULL_CACHES) => super::full_cache::LIMIT_BYTES,
+                true => MEMORY_BYTES.0 + MEMORY_BYTES.1 * partitions,
+                false => 0,
+            },
             policy: if is_limited { EvictionPolicy::VolatileLru } else { EvictionPolicy::NoEviction },
             has_mirror: self.has(Feature::Mirror),
             has_indexes: self.has(Feature::Search),
@@ -134,6 +138,8 @@ fn draw_size(factors: Factors) -> (usize, u16) {
     let is_sharded = factors.has(Feature::Sharded);
     let (machines, partitions) = match () {
         () if factors.has_any(&[Fault::Failover]) => (3, 12),
+        () if factors.has_any(&[Fault::FullCache]) && is_sharded && chance(500) => (5, 5),
+        () if factors.has_any(FULL_CACHES) => (3, 1 + u64::from(is_sharded) + below(2)),
         () if factors.has_any(&[Fault::Absence]) => (3 + u64::from(chance(300)), 3 + below(2)),
         () if factors.has_any(OUTAGES) => ([3, 4, 4, 5, 5, 7][below(6) as usize], 4 + below(5)),
         () if factors.has(Feature::OneReplica) => (3 + below(2), 4),

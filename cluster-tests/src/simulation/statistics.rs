@@ -80,6 +80,7 @@ counters! {
     /// Clients that waited in line at the end of a run, and were served in order.
     line: "clients in line",
     bank_transfer: "transfers between accounts",
+    resync_interrupted: "resyncs interrupted after stale items were discarded",
     coordinated_checkpoint: "coordinated checkpoints",
     failover: "failovers",
     failover_ms: "milliseconds that they took",

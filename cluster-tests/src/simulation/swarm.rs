@@ -4,7 +4,7 @@
 //! and many runs together have every pair that [`CONFLICTS`] allows.
 
 use super::extras::Stream;
-use super::faults::{DISK_FAULTS, Fault, OUTAGES, RESTART_FAULTS, SCENARIOS};
+use super::faults::{DISK_FAULTS, FULL_CACHES, Fault, OUTAGES, RESTART_FAULTS, SCENARIOS};
 use std::fmt;
 
 /// Defines an enum of factors. Each has its name on a command line, and how many seeds of a thousand draw it.
@@ -46,7 +46,7 @@ factors! {
         /// Partitions have one replica, and restart empty when that is lost.
         OneReplica: "one-replica", 150;
         /// Memory is so limited that keys are evicted.
-        MemoryLimit: "memory-limit", 180;
+        MemoryLimit: "memory-limit", 420;
         /// Nodes compress their values in two starts of three.
         Compression: "compression", 250;
         Checkpoints: "checkpoints", 120;
@@ -218,7 +218,7 @@ const NEEDS: &[(Factors, &[Feature])] = &[
     (Factors::of(&[Feature::LostMarkers], DISK_FAULTS), &[Feature::Wal, Feature::SyncedWal]),
     (faults(&[Fault::Rollback, Fault::ReplayPanic, Fault::FatalPanic]), &[Feature::Wal, Feature::SyncedWal]),
     (faults(RESTART_FAULTS).union(faults(&[Fault::PlannedOutage])), PERSISTENCE),
-    (Factors::of(&[Feature::Protection], &[Fault::FullMemory]), &[Feature::MemoryLimit]),
+    (Factors::of(&[Feature::Protection], &[Fault::FullMemory]).union(faults(FULL_CACHES)), &[Feature::MemoryLimit]),
     (faults(&[Fault::ClockJump, Fault::ClockDrift]), &[Feature::ClockSkew]),
 ];
 
@@ -262,9 +262,9 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         "a majority that has panicked is repaired only while the sound replica is reachable",
     ),
     (
-        features(&[Feature::MemoryLimit]),
-        faults(&[Fault::Failover, Fault::NodeOutage, Fault::OutageAfterRestart]),
-        "these scenarios allow no error, and a full node answers OOM",
+        faults(&[Fault::FullCache]),
+        features(&[Feature::Migrations, Feature::EarlyRepair, Feature::Protection]),
+        "the bounds of this scenario leave no room for keys that move, or for another client that fills the memory",
     ),
 ];
 

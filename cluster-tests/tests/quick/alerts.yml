@@ -134,3 +134,18 @@ tests:
           - {labels: '{alertname="LarderMirrorSilent", mirror="dead"}', value: 1}
           - {labels: '{alertname="LarderMirrorFirstScanSlow", mirror="scanning"}', value: 1}
       - {expr: 'ALERTS{mirror="dead"}', eval_time: 72m, exp_samples: []}
+
+  - name: a short resync and one revoked reader wake nobody
+    interval: 1m
+    input_series:
+      - {series: 'up{job="larder", instance="new"}', values: 1x100}
+      - {series: 'larder_replicas_resyncing{instance="new"}', values: 0x9 1x5 0x24 1x60}
+      - {series: 'larder_snapshot_readers_revoked_total{instance="new"}', values: 0 12x39 24+12x60}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 15m, exp_samples: []}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="LarderReplicaResyncing"}', value: 1}
+          - {labels: '{alertname="LarderSnapshotsRestart"}', value: 1}

@@ -101,6 +101,24 @@ bugs! {
     FastClockIsFollowed: "fast-clock-is-followed",
     /// Memory that was reserved for an entry is not given back.
     ReservedMemoryLeaks: "room-is-not-given-back",
+    /// Keys are evicted for all working memory of any replica's node.
+    WorkingMemoryEvicts: "working-memory-evicts",
+    /// A leader goes by the size that a replica reports, however far behind it is.
+    StaleItemsCount: "stale-items-count",
+    /// A leader forgets the memory limit of a node that does not answer.
+    AbsentLimitIsForgotten: "absent-limit-is-forgotten",
+    /// No log is retained for an absent replica.
+    AbsentLogIsDropped: "absent-log-is-dropped",
+    /// A checkpoint that hangs collects pre-images without end.
+    ReaderIsNeverRevoked: "reader-is-never-revoked",
+    /// A full node keeps its stale items while a snapshot arrives.
+    ItemsAreHeldTwice: "items-are-held-twice",
+    /// A replica discards its items although the leader has no majority without it.
+    DiscardWithoutMajority: "discard-without-majority",
+    /// A new generation begins with a replica that has discarded its items.
+    DiscardedReplicaSurvives: "discarded-replica-survives",
+    /// A checkpoint stores a replica that has discarded its items, instead of its earlier section.
+    DiscardedReplicaIsSaved: "discarded-replica-is-saved",
     /// Maintenance that was refused tries again at once, over and over.
     RefusedIsRetriedAtOnce: "refused-is-retried-at-once",
     /// A read does not count as a use of the item.

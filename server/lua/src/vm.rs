@@ -277,13 +277,18 @@ impl Vm {
         let result = result.map_err(|value| {
             self.shared.failure.take().unwrap_or_else(|| Failure { text: failure::line(&value), place: None })
         });
-        if self.lua.used_memory() > 2 * self.live_bytes.get() + GARBAGE_BYTES_MAX {
-            // Lua collects garbage only while a script runs. Until then the garbage would count as used memory, and Lua
-            // 5.1 fails instead of collecting when it runs out of memory.
+        // Lua collects garbage only while a script runs. Until then the garbage would count as used memory, and Lua
+        // 5.1 fails instead of collecting when it runs out of memory.
+        self.collect_garbage(GARBAGE_BYTES_MAX);
+        result
+    }
+
+    /// Collects garbage if there is more than `tolerated_bytes`, in addition to an amount equal to the live memory.
+    pub fn collect_garbage(&self, tolerated_bytes: usize) {
+        if self.lua.used_memory() > 2 * self.live_bytes.get() + tolerated_bytes {
             let _ = self.lua.gc_collect();
             self.live_bytes.set(self.lua.used_memory());
         }
-        result
     }
 
     /// Memory in use.

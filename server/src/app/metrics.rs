@@ -16,7 +16,7 @@ use larder_engine::node::{
 };
 use larder_engine::spec::table;
 use larder_engine::{Family, Handler};
-use larder_replication::partition::{Contention, Role, check};
+use larder_replication::partition::{Contention, Role, WorkingKind, check};
 use larder_telemetry::{Durations, KeyReport, PrefixStats};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -77,6 +77,7 @@ pub(super) fn render(node: &Node) -> String {
     durations(&mut page, node);
     transactions(&mut page, node);
     data(&mut page, node);
+    working_memory(&mut page, node);
     cache(&mut page, node);
     let keys = node.stats.key_use.report(clock::boot_ns());
     slots(&mut page, &keys);
@@ -283,7 +284,7 @@ fn data(page: &mut Page, node: &Node) {
     page.gauge("blessed_keys", "Keys that BLESS protects from eviction.", keyspace.blessed);
     let protected: u64 = node.partitions().iter().map(|partition| partition.protected.lock().bytes()).sum();
     page.gauge("protected_bytes", "Memory of the protected keys that the node leads, as of the last scan.", protected);
-    page.gauge("memory_used_bytes", "Memory that counts against maxmemory.", memory.used);
+    page.gauge("memory_used_bytes", "Memory of data, logs and clients.", memory.used);
     page.gauge("memory_peak_bytes", "Peak of the memory used.", memory.peak);
     page.gauge("memory_dataset_bytes", "Memory used by keys and values.", memory.dataset);
     page.gauge("memory_max_bytes", "The maxmemory limit; 0: none.", node.settings.live().maxmemory());
@@ -312,6 +313,23 @@ fn data(page: &mut Page, node: &Node) {
     if let Some(resident) = memory.resident {
         page.gauge("process_resident_memory_bytes", "Resident memory of the process.", resident);
     }
+}
+
+fn working_memory(page: &mut Page, node: &Node) {
+    let working = node.cluster.budget().working_memory();
+    page.about("working_memory_bytes", "gauge", "Memory that eviction does not free, by kind.");
+    let kinds = WorkingKind::ALL.map(|(kind, name)| (name, working.held(kind)));
+    for (kind, bytes) in kinds.into_iter().chain([("incoming_snapshots", working.incoming)]) {
+        page.sample("working_memory_bytes", &[("kind", kind)], bytes);
+    }
+    page.gauge("working_memory_share_bytes", "Working memory that a full node may have; 0: no limit.", working.share);
+    let help =
+        "Partitions whose checkpoint, backup or snapshot started again, since its pre-images took too much memory.";
+    page.counter("snapshot_readers_revoked_total", help, &node.stats.readers_revoked);
+    let help = "Replicas that discarded their stale items to make room for a snapshot.";
+    page.counter("replicas_discarded_total", help, &node.stats.replicas_discarded);
+    let resyncing = node.cluster.replicas().groups().iter().filter(|group| group.is_resyncing()).count();
+    page.gauge("replicas_resyncing", "Replicas on this node that are getting new items from another one.", resyncing);
 }
 
 /// The slots that take most memory.

@@ -5,6 +5,8 @@ use super::{huge_pages, system};
 use larder_base::clock;
 use larder_engine::node::cached_stats::CachedStats;
 use larder_keyspace::reclaim;
+use larder_replication::partition::WorkingKind;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -24,7 +26,35 @@ const DISK_ROUNDS: u64 = 2;
 
 const FORECAST_PERIOD_NS: u64 = 200_000_000;
 
-/// Reports resident memory to the memory budget, and updates the forecast of hits, until the task is dropped.
+/// Freed memory is returned to the system once the used memory has fallen by this much, and by an eighth.
+const FREED_BYTES_MIN: u64 = 8 * 1024 * 1024;
+
+/// Tells the memory budget of the waiting messages and the interpreters, and returns their size.
+pub(super) fn count_client_memory(node: &Node) -> usize {
+    let messages = node.clients.subscriptions.bytes() + node.clients.other_nodes.bytes();
+    let interpreters = node.clients.scripts.heap_bytes.load(Relaxed);
+    node.cluster.budget().set_client_bytes(messages, interpreters);
+    messages + interpreters
+}
+
+/// Keeps clients and interpreters within their allowances of working memory.
+fn limit_clients(node: &Node) {
+    count_client_memory(node);
+    let (working, clients) = (node.cluster.budget().working_memory(), &node.clients);
+    clients.scripts.idle_bytes_max.store(working.allowance(WorkingKind::Interpreters).unwrap_or(usize::MAX), Relaxed);
+    let allowance = working.allowance(WorkingKind::Clients);
+    clients.replies.set_part_bytes(allowance.map_or(0, |bytes| bytes.div_ceil(clients.len().max(1))));
+    allowance.into_iter().for_each(|bytes| larder_frontend::net::shed_subscribers(node, bytes));
+}
+
+/// Has each core return its free pages to the system.
+fn give_back(node: &Node) {
+    for core in &node.cores {
+        core.spawn(async { reclaim::give_back() });
+    }
+}
+
+/// Reports memory to the budget, sheds that of clients, and updates the forecast of hits, until the task is dropped.
 pub(super) async fn watch_resident(node: Arc<Node>) {
     let budget = node.cluster.budget();
     // Memory beside the items, which is subtracted later. A node that joins may have items already when this starts.
@@ -36,13 +66,12 @@ pub(super) async fn watch_resident(node: Arc<Node>) {
             node.maintenance.update_forecast();
         }
         budget.headroom.measure();
+        limit_clients(&node);
         let limit = budget.limit_bytes();
         let near = limit != 0 && budget.used_bytes() > limit / 4 * 3;
         let resident = if near { system::own_resident_bytes().unwrap_or(0) } else { 0 };
         if budget.record_resident_bytes(resident.saturating_sub(at_start + node.clients.running_command_bytes())) {
-            for core in &node.cores {
-                core.spawn(async { reclaim::give_back() });
-            }
+            give_back(&node);
         }
         let changed = std::mem::replace(&mut before, resident) != resident;
         clock::next_timer_tick(match limit {
@@ -71,7 +100,7 @@ fn bound_compression(node: &Node) {
 
 /// Samples until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
-    let mut huge_pages = false;
+    let (mut huge_pages, mut most_used) = (false, 0);
     for round in 0u64.. {
         if round == STARTUP_ROUNDS {
             tokio::task::spawn_blocking(larder_keyspace::release_program_pages);
@@ -89,6 +118,12 @@ pub(super) async fn run(node: Arc<Node>) {
         // This also records the peak.
         let stats = CachedStats::of(&*node);
         huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);
+        most_used = stats.memory.used.max(most_used);
+        if most_used - stats.memory.used > FREED_BYTES_MIN.max(most_used / 8) {
+            // The allocator would keep the pages until the core that has freed them allocates much again.
+            give_back(&node);
+            most_used = 0;
+        }
         *node.clients.cached_stats.write() = stats;
         index_usage::measure(&node);
         node.publish_status();

@@ -136,6 +136,10 @@ counters! {
     evicted_keys,
     /// Replicas that were resynced from another replica, because their items did not match the log.
     replicas_resynced,
+    /// Replicas that discarded their stale items to make room for a snapshot.
+    replicas_discarded,
+    /// Snapshot readers that were closed because their pre-images outgrew the working memory.
+    readers_revoked,
     /// Distributed transactions that this node has coordinated and committed.
     transactions_committed,
     /// Those of them that needed more than one attempt.

@@ -71,11 +71,8 @@ impl Cluster {
     pub async fn until_nothing_is_proposed(&self) {
         const POLLS: usize = 200;
         for _ in 0..POLLS {
-            let busy = |node: &Arc<Node>| {
-                let limit = node.member.budget.limit_bytes();
-                limit > 0
-                    && node.member.budget.free_bytes() < limit.saturating_sub(node.member.budget.used_bytes()) as u64
-            };
+            let busy =
+                |node: &Arc<Node>| node.member.budget.limit_bytes() > 0 && node.member.budget.in_flight_bytes() > 0;
             if !self.network.nodes().iter().any(busy) {
                 return;
             }

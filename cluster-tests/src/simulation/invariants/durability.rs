@@ -5,7 +5,7 @@
 //! Which states outlive their process is decided by the faults ([`Event::Ended`], [`Event::StateLost`]), not by what
 //! nodes claim.
 
-use super::{Event, Evidence, Invariant, Scene};
+use super::{Event, Evidence, Invariant, Scene, discards};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
@@ -20,6 +20,8 @@ pub struct Durability {
     state: Option<Arc<MetadataState>>,
     /// The replicas whose state was whole on disk when their process ended last, with partition and generation.
     on_disk: BTreeSet<(PartitionId, u32, ReplicaId)>,
+    /// The running replicas that have discarded their items.
+    discarded: BTreeSet<discards::Replica>,
     /// Generations that started in a cluster of several nodes, and the items that their only voter had when it was
     /// first seen.
     rebuilt: BTreeMap<(PartitionId, u32), Option<(KeyspaceShape, u64)>>,
@@ -31,7 +33,7 @@ impl Durability {
         let is_member =
             |replica: &ReplicaId| before.nodes.get(&replica.node).is_some_and(|it| it.state != NodeState::Down);
         let has_state = |replica: &&ReplicaId| {
-            !before.is_dead(record, **replica)
+            !before.is_dead(record, **replica) && !self.discarded.contains(&(id, record.generation, **replica))
                 || is_member(replica) && self.on_disk.contains(&(id, record.generation, **replica))
         };
         let has_majority = |voters: &Vec<ReplicaId>| voters.iter().filter(has_state).count() > voters.len() / 2;
@@ -93,6 +95,7 @@ impl Invariant for Durability {
     }
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+        self.discarded = discards::discarded(scene);
         for node in scene.nodes {
             if let Some(id) = node.member.replicas.diverged().get() {
                 return Err(format!("the leader of partition {id} lacks what {:?} has committed", node.member.me));

@@ -41,7 +41,7 @@ fn has_majority(state: &MetadataState, record: &PartitionRecord, voters: &[Repli
 /// The last entry that the node has applied to its replica of a partition, if that is of this generation.
 fn applied(node: &Node, partition: PartitionId, generation: u32) -> EntryId {
     let group = node.member.replicas.group(partition).filter(|group| group.generation() == generation);
-    let id = group.and_then(|group| group.partition().lock().applied());
+    let id = group.filter(|group| !group.has_discarded_items()).and_then(|group| group.partition().lock().applied());
     id.map_or((0, 0, 0), |id| (id.leader_id.term, id.leader_id.node_id, id.index))
 }
 

@@ -1,7 +1,7 @@
 //! Memory is accounted for. At rest, no memory is reserved for entries that no longer exist, and what a node reports
-//! equals the recomputed sum over the structures of its partitions. A node exceeds its limit only
-//! when it catches up or gets a replica, and then only until the leaders have evicted what they can: they do not wait
-//! for memory on a node that they cannot reach, and a follower refuses neither committed entries nor a snapshot.
+//! equals the recomputed sum over the structures of its partitions. A node's data exceeds its limit only
+//! when it catches up or gets a replica, and then only until the leaders have evicted what they can: a follower
+//! refuses neither committed entries nor a snapshot. `full_cache` bounds the working memory.
 
 use super::{Evidence, Invariant, Scene};
 use crate::simulation::node::Node;
@@ -33,11 +33,6 @@ struct Excuse {
     unevictable_bytes: usize,
 }
 
-/// The old values that are kept for snapshots which are being sent.
-fn old_value_bytes(node: &Node) -> usize {
-    node.member.routes.partitions().iter().map(|partition| partition.lock().keyspace.snapshot_reader_bytes()).sum()
-}
-
 fn unevictable_bytes(node: &Node) -> usize {
     let partitions = node.member.routes.partitions().iter();
     let of_partition = |partition: &Arc<Partition>| {
@@ -65,13 +60,13 @@ impl Invariant for Memory {
             if is_out_of_touch || !excuse.replicas.is_subset(&before) {
                 excuse.since_ns = now_ns;
             }
-            let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.used_bytes());
+            let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.charged_bytes());
             let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
             let added = logs.clone().skip(node.member.metadata.state().initial_partitions().into());
             let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
             if now_ns <= excuse.since_ns + CATCH_UP_NS {
                 excuse.unevictable_bytes = if used > limit { unevictable_bytes(node) } else { 0 };
-            } else if used > limit && used > limit.max(excuse.unevictable_bytes) + slack + old_value_bytes(node) {
+            } else if used > limit && used > limit.max(excuse.unevictable_bytes) + slack {
                 let logs: usize = logs.sum();
                 let items: Vec<_> = node.member.routes.partitions().iter().map(|it| it.memory_bytes()).collect();
                 return Err(format!(
@@ -109,13 +104,9 @@ impl Invariant for Memory {
             if used != held {
                 return Err(format!("node {} shows {used} bytes and holds {held}", node.member.me.node));
             }
-            let limit = node.member.budget.limit_bytes();
-            if limit > 0 && node.member.budget.free_bytes() != limit.saturating_sub(used) as u64 {
-                let free = node.member.budget.free_bytes();
-                return Err(format!(
-                    "node {}: {used} of {limit} bytes are used, yet {free} are free",
-                    node.member.me.node
-                ));
+            let reserved = node.member.budget.in_flight_bytes();
+            if node.member.budget.limit_bytes() > 0 && reserved > 0 {
+                return Err(format!("node {}: {reserved} bytes are reserved for no entry", node.member.me.node));
             }
         }
         Ok(())

@@ -4,6 +4,7 @@ mod any_keys;
 mod cache_staleness;
 mod connection_order;
 mod digests;
+mod discards;
 mod durability;
 mod expiry;
 mod generations;
@@ -76,6 +77,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(leases::Leases),
         Box::new(read_leases::ReadLeases),
         Box::new(digests::Digests::default()),
+        Box::new(discards::Discards::default()),
         Box::new(one_owner::OneOwner::default()),
         Box::new(generations::Generations::default()),
         Box::new(durability::Durability::default()),

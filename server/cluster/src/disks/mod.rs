@@ -103,6 +103,10 @@ impl Retention {
         }
     }
 
+    pub(crate) fn saves(&self) -> bool {
+        self.state.lock().report.saves
+    }
+
     pub(crate) fn set_saves(&self, saves: bool) {
         self.state.lock().report.saves = saves;
     }

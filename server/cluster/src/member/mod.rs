@@ -140,7 +140,6 @@ impl<RT: AsyncRuntime> Member<RT> {
             snapshot_permits: Arc::new(Semaphore::new(1)),
             roles_changed: Notify::new(),
             wal: OnceLock::new(),
-            checkpoints_at_stop: false.into(),
             full_disks: Default::default(),
             follower_reads: Default::default(),
             diverged: Default::default(),

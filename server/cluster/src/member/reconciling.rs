@@ -55,7 +55,7 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
     }
 
     fn saves(&self) -> bool {
-        self.replicas.host.checkpoints_at_stop.load(std::sync::atomic::Ordering::Relaxed)
+        self.replicas.retention.saves()
     }
 
     fn has_handed_over(&self, state: &MetadataState, no: NodeNo) -> bool {

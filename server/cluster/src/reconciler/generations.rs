@@ -138,7 +138,7 @@ async fn collect_reports<N: ReconcilerNode>(
 /// Where a new generation gets its items.
 #[derive(Debug, PartialEq, Eq)]
 struct Choice {
-    /// `None` if no replica lives, or if a disk has more than all of them.
+    /// `None` if no replica lives, if the only items were discarded, or if a disk has more than all of them.
     survivor: Option<ReplicaId>,
     /// Whether a replica has entries that cannot be used, and that no disk has. Entries that were logged after the
     /// effects of a lost script cannot be applied on top of those effects.
@@ -151,8 +151,9 @@ fn choose(statuses: &[(ReplicaId, ReplicaStatus)], on_disk: Option<(u64, u64, u6
     let usable = statuses.iter().map(|(_, status)| status.usable()).max().unwrap_or_default();
     // The live replicas lagged, or were still receiving a snapshot. A restarted node has more on its disk.
     let prefers_disk = needs_disks && on_disk > Some(usable);
+    let are_discarded = usable == Default::default() && statuses.iter().any(|(_, it)| it.has_discarded_items());
     Choice {
-        survivor: furthest(statuses).filter(|_| !prefers_disk),
+        survivor: furthest(statuses).filter(|_| !prefers_disk && !are_discarded),
         loses_entries: last > usable && on_disk < Some(last),
     }
 }
@@ -328,6 +329,14 @@ mod tests {
         let (sealed, status) = one(2, (1, 9), &[OLD]);
         let sealed = (sealed, ReplicaStatus { sealed: true, ..status });
         assert!(!can_make_progress(&[sealed, one(3, (1, 9), &[OLD])]));
+    }
+
+    #[test]
+    fn a_replica_without_its_items_is_no_survivor() {
+        let (id, status) = one(3, (1, 10), &[OLD]);
+        let statuses = [(id, ReplicaStatus { diverged_at: Some((0, 0, 0)), ..status }), one(2, (1, 9), &[OLD])];
+        assert_eq!(choose(&statuses, None, true), Choice { survivor: Some(replica(2)), loses_entries: true });
+        assert_eq!(choose(&statuses[..1], None, true), Choice { survivor: None, loses_entries: true });
     }
 
     #[test]

@@ -48,7 +48,7 @@ const BUSY_MAX: Duration = Duration::from_secs(600);
 const BUSY_AT_END_MAX: Duration = Duration::from_secs(2);
 /// How long a background checkpoint waits for a throttled snapshot transfer before it asks the transfer to speed up.
 const GENTLE_WAIT: Duration = Duration::from_secs(60);
-/// Maximum number of attempts if the mode changes during the checkpoint.
+/// Maximum number of attempts if the mode changes during the checkpoint, or its readers are revoked.
 const ATTEMPTS: usize = 10;
 /// Later attempts read one partition at a time, which retains fewer old versions.
 const ATTEMPTS_TOGETHER: usize = 3;
@@ -106,10 +106,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.startup_checkpoint.get().map_or(Some(Vec::new()), |stored| stored.positions(self.host.env.work))
     }
 
-    /// Sets whether nodes write a checkpoint at shutdown. If so, leaders retain the entries that a restarting node
-    /// misses.
+    /// Sets whether nodes write a checkpoint at shutdown.
     pub fn set_checkpoints_at_stop(&self, checkpoints: bool) {
-        self.host.checkpoints_at_stop.store(checkpoints, Ordering::Relaxed);
         self.retention.set_saves(checkpoints);
     }
 
@@ -199,7 +197,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             }
             return Ok(WrittenCheckpoint { bytes, is_coordinated });
         }
-        let source = std::io::Error::other("keys were merged or split during every attempt");
+        let source = std::io::Error::other(
+            "during every attempt, keys changed faster than the disk took them, or were merged or split",
+        );
         Err(CheckpointError::Io { path, source })
     }
 

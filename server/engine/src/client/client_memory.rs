@@ -1,10 +1,11 @@
 //! Accounting of client buffers: partly received commands, commands queued between MULTI and EXEC, and unsent replies.
 //!
-//! These buffers count against `maxmemory`, as in Redis. Small amounts are summed periodically. Large amounts are
+//! These buffers are part of the used memory, as in Redis. Small amounts are summed periodically. Large amounts are
 //! charged and released immediately: if the release were noticed a second late, a long command would count in addition
 //! to the value that it stored, and too many items would be evicted.
 
 use larder_base::clock;
+use larder_base::limits::FORWARDED_REPLY_BYTES;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -120,6 +121,8 @@ pub struct WaitingReplies {
     bytes: AtomicU64,
     /// 0: no limit.
     bytes_max: AtomicU64,
+    /// Each connection's part of the node's working memory; 0 without `maxmemory`.
+    part_bytes: AtomicUsize,
 }
 
 impl WaitingReplies {
@@ -134,6 +137,19 @@ impl WaitingReplies {
 
     pub fn set_bytes_max(&self, bytes: u64) {
         self.bytes_max.store(bytes, Relaxed);
+    }
+
+    pub fn set_part_bytes(&self, bytes: usize) {
+        self.part_bytes.store(bytes, Relaxed);
+    }
+
+    /// About how many bytes of replies a connection may ask other nodes for at once. If its client has stopped reading,
+    /// they all stay here.
+    pub fn forwarded_bytes_max(&self) -> usize {
+        match self.part_bytes.load(Relaxed) {
+            0 => FORWARDED_REPLY_BYTES,
+            bytes => bytes.clamp(LARGE_BYTES as usize, FORWARDED_REPLY_BYTES),
+        }
     }
 
     /// By how much the replies exceed the limit.

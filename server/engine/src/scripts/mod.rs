@@ -175,7 +175,9 @@ pub struct Scripts {
     /// Number of evicted scripts.
     pub evicted: AtomicU64,
     /// Memory of the interpreters.
-    pub heap_bytes: AtomicUsize,
+    pub heap_bytes: Arc<AtomicUsize>,
+    /// Beyond this total, idle interpreters keep no garbage, and spare ones are dropped.
+    pub idle_bytes_max: AtomicUsize,
     /// Memory limit of one interpreter.
     pub heap_bytes_max: AtomicUsize,
     request_bytes_max: AtomicUsize,
@@ -203,7 +205,8 @@ impl Default for Scripts {
             functions: RwLock::default(),
             uses: AtomicU64::default(),
             evicted: AtomicU64::default(),
-            heap_bytes: AtomicUsize::default(),
+            heap_bytes: Arc::default(),
+            idle_bytes_max: AtomicUsize::new(usize::MAX),
             heap_bytes_max: AtomicUsize::new(HEAP_BYTES_MAX),
             request_bytes_max: AtomicUsize::new(REPLY_BYTES_MAX),
             running: RunningScripts::default(),
@@ -356,9 +359,9 @@ impl Scripts {
         self.known.read().by_digest.values().map(|script| (Arc::clone(&script.text), script.is_loaded())).collect()
     }
 
-    /// All memory that scripts take on this node.
+    /// The memory of scripts and functions, without their interpreters.
     pub fn bytes(&self) -> usize {
-        self.heap_bytes.load(Ordering::Relaxed) + self.text_bytes() + self.functions().bytes()
+        self.text_bytes() + self.functions().bytes()
     }
 }
 

@@ -44,7 +44,7 @@ impl Outstanding {
     #[cold]
     pub fn abandoned(&mut self, is_cut: bool, bytes: usize) {
         if is_cut {
-            self.pipeline_limit.learn(1, bytes);
+            self.pipeline_limit.learn(1, bytes, larder_base::limits::FORWARDED_REPLY_BYTES);
         }
     }
 
@@ -141,7 +141,8 @@ impl ClientExecutor {
             Delivery::Dirty | Delivery::Failed(_) => 0,
         });
         let reply_bytes = reply_bytes.sum();
-        self.outstanding.pipeline_limit.learn(placeholders.len(), reply_bytes);
+        let bytes_max = self.runner.dispatcher.node.clients().replies.forwarded_bytes_max();
+        self.outstanding.pipeline_limit.learn(placeholders.len(), reply_bytes, bytes_max);
         let is_replica_reader = self.runner.session.readonly && self.runner.session.port == PortKind::Cluster;
         let dispatcher = &self.runner.dispatcher;
         if reply_bytes <= cost::REPLY_BYTES_MAX {

@@ -1,6 +1,6 @@
 //! The pipeline limit: how many commands of a connection may wait at once for replies from other tasks or nodes.
 
-use larder_base::limits::{BATCH_COMMANDS_MAX, FORWARDED_REPLY_BYTES};
+use larder_base::limits::BATCH_COMMANDS_MAX;
 
 /// An adaptive pipeline limit. The size of pending replies is unknown until all have arrived, so a connection starts
 /// with a few commands and gets more while replies are small.
@@ -21,10 +21,11 @@ impl PipelineLimit {
         self.0
     }
 
-    /// Adapts the limit after `commands` commands were answered with `reply_bytes` bytes.
-    pub fn learn(&mut self, commands: usize, reply_bytes: usize) {
+    /// Adapts the limit after `commands` commands were answered with `reply_bytes` bytes, so that the next replies
+    /// take about `bytes_max`.
+    pub fn learn(&mut self, commands: usize, reply_bytes: usize, bytes_max: usize) {
         let mean = (reply_bytes / commands.max(1)).max(1);
-        self.0 = (self.0 * 4).min(FORWARDED_REPLY_BYTES / mean).clamp(1, BATCH_COMMANDS_MAX);
+        self.0 = (self.0 * 4).min(bytes_max / mean).clamp(1, BATCH_COMMANDS_MAX);
     }
 }
 
@@ -36,14 +37,14 @@ mod tests {
     fn large_replies_come_one_by_one_and_small_ones_together() {
         let mut pipeline_limit = PipelineLimit::default();
         for _ in 0..5 {
-            pipeline_limit.learn(pipeline_limit.commands(), 10 * pipeline_limit.commands());
+            pipeline_limit.learn(pipeline_limit.commands(), 10 * pipeline_limit.commands(), 1 << 20);
         }
         assert_eq!(pipeline_limit.commands(), BATCH_COMMANDS_MAX);
-        pipeline_limit.learn(2, 20 << 20);
+        pipeline_limit.learn(2, 20 << 20, 1 << 20);
         assert_eq!(pipeline_limit.commands(), 1);
-        pipeline_limit.learn(1, 64 * 1024);
+        pipeline_limit.learn(1, 64 * 1024, 1 << 20);
         assert_eq!(pipeline_limit.commands(), 4);
-        pipeline_limit.learn(0, 0);
+        pipeline_limit.learn(0, 0, 1 << 20);
         assert_eq!(pipeline_limit.commands(), 16);
     }
 }

@@ -102,7 +102,11 @@ async fn answer_all(executor: &mut ClientExecutor, reads: &[Candidate<'_>], out:
     let replies = runner.dispatcher.coordinator.read_together(&batch).await;
     // After a failure, fewer commands try together.
     let reply_bytes = replies.as_ref().map_or(usize::MAX, |replies| replies.bytes.len());
-    executor.outstanding.pipeline_limit.learn(reads.len(), reply_bytes);
+    executor.outstanding.pipeline_limit.learn(
+        reads.len(),
+        reply_bytes,
+        runner.dispatcher.node.clients().replies.forwarded_bytes_max(),
+    );
     let Some(replies) = replies else { return false };
     for (at, read) in reads.iter().enumerate() {
         runner.log_remote_command(begun, read.entry, read.args, replies.get(at).len());

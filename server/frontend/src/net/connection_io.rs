@@ -121,6 +121,10 @@ impl ConnectionIo {
         let backlog = self.backlog.get_or_insert_default();
         let begins = backlog.len() == 0;
         backlog.keep(replies, sent);
+        if self.node.clients().replies.excess_bytes() > 0 {
+            // The connection is about to wait with this buffer, perhaps for long.
+            *replies.bytes_mut() = BytesMut::new();
+        }
         self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), begins);
         Box::pin(self.apply_backpressure(stream)).await
     }

@@ -38,3 +38,4 @@ pub use connection_io::exceeds_output_limit;
 pub use cores::Cores;
 pub use entry_rules::{is_full, is_protected, requires_tls};
 pub use server::Server;
+pub use sweep::shed_subscribers;

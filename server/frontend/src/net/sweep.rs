@@ -2,7 +2,7 @@
 //! enforces the limit on replies and messages that wait for all clients together.
 
 use larder_base::clock;
-use larder_engine::client::Activity;
+use larder_engine::client::{Activity, Client};
 use larder_engine::node::NodePort;
 use larder_telemetry::WarningLimiter;
 use std::cmp::Reverse;
@@ -26,7 +26,7 @@ pub(super) async fn sweep(node: Arc<dyn NodePort>) {
         let live = node.settings().live();
         node.clients().replies.set_bytes_max(live.clients_bytes_max(live.machine_bytes()));
         clock::next_timer_tick(PERIOD).await;
-        make_room(&*node);
+        make_room(&*node, node.clients().replies.bytes_max(), |client| client.memory.replies_stuck_for() >= STUCK);
         let (timeout, limits) = (live.timeout_seconds(), [false, true].map(|subscriber| live.output_limit(subscriber)));
         if timeout == 0 && limits[0].soft_bytes == 0 && node.clients().subscriptions.is_empty() {
             over_soft.clear();
@@ -59,19 +59,28 @@ pub(super) async fn sweep(node: Arc<dyn NodePort>) {
     }
 }
 
-/// Closes clients that read none of their replies, largest backlog first, until the rest is within the limit.
-fn make_room(node: &dyn NodePort) {
+/// Closes subscribers that fall behind, if clients hold more than both `maxmemory-clients` and this `allowance` of
+/// working memory. Unlike replies, messages cannot be held back, so this must not wait for the next sweep.
+pub fn shed_subscribers(node: &dyn NodePort, allowance: usize) {
+    let limit = node.clients().replies.bytes_max();
+    // One message may be of any size.
+    let is_behind =
+        |client: &Client| client.memory.reply_chunks() > 0 && client.inbox().is_some_and(|it| !it.is_empty());
+    if limit > 0 && node.clients().subscriptions.bytes() as u64 > limit / 2 {
+        make_room(node, limit.max(allowance as u64), is_behind);
+    }
+}
+
+/// Closes the clients for which `is_stuck` holds, largest backlog first, until the rest is within `limit` (0: none).
+fn make_room(node: &dyn NodePort, limit: u64, is_stuck: impl Fn(&Client) -> bool) {
     let (replies, messages) = (&node.clients().replies, &node.clients().subscriptions);
-    let limit = replies.bytes_max();
     let mut excess = (replies.bytes() + messages.bytes() as u64).saturating_sub(limit);
     if limit == 0 || excess == 0 {
         return;
     }
     let mut stuck = node.clients().list();
-    stuck.retain(|client| {
-        client.memory.replies_stuck_for() >= STUCK && !client.no_evict.load(Ordering::Relaxed) && !client.is_killed()
-    });
-    stuck.sort_by_key(|client| Reverse(client.waiting_bytes()));
+    stuck.retain(|client| is_stuck(client) && !client.no_evict.load(Ordering::Relaxed) && !client.is_killed());
+    stuck.sort_by_cached_key(|client| Reverse(client.waiting_bytes()));
     for client in stuck {
         if excess == 0 {
             return;

@@ -136,7 +136,7 @@ impl Partition {
             keyspace.inherit_settings(&state.keyspace);
             state.applied = meta.last_log_id;
             *state.membership = meta.last_membership.clone();
-            state.before_resync = None;
+            (state.before_resync, state.discarded_for) = (None, None);
             if !planted(Bug::SnapshotWithoutClock) {
                 state.clock = clock;
             }

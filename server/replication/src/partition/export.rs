@@ -3,10 +3,9 @@
 //! An export occupies the partition's only snapshot reader. It is closed if another replica or an urgent checkpoint
 //! needs that, or if nobody reads it any more. The backup then starts again.
 
-use super::{Partition, PartitionState};
+use super::{Partition, PartitionState, snapshot_reader};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use bytes::{Bytes, BytesMut};
-use larder_keyspace::reclaim;
 use larder_keyspace::transactions::TransactionId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,8 +76,7 @@ pub fn read(state: &mut PartitionState, id: TransactionId, part: u64) -> Option<
 
 /// Closes the export, if there is one.
 pub fn close(state: &mut PartitionState) {
-    if state.export.take().is_some() {
-        state.reader_index = None;
-        reclaim::later(state.keyspace.close_snapshot());
+    if state.export.is_some() {
+        snapshot_reader::close(state);
     }
 }

@@ -8,7 +8,7 @@ use super::follower_reads::ReadHints;
 use super::lock_check::LockRecord;
 use super::maintenance::rank;
 use super::memory::address_space::ReplicaHeadroom;
-use super::memory::peers::PeerMemory;
+use super::memory::footprint::Footprint;
 use super::memory::quota;
 use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
@@ -19,7 +19,7 @@ use super::state::PartitionState;
 use super::sub_batch::{Refusal, SubBatch, SubBatchOutcome};
 use super::tracked_requests::TrackedRequests;
 use super::waiters::Waiters;
-use larder_base::clock::Tick;
+use larder_base::clock::{Tick, ms_of};
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -67,12 +67,7 @@ pub struct Partition {
     pub(crate) fences: Fences,
     /// Where commands are proposed, if there is a group.
     proposals: RwLock<Option<Arc<dyn Proposals>>>,
-    memory_bytes: AtomicUsize,
-    /// The part of that which the snapshot reader of a solo partition holds.
-    pub(super) solo_reader_bytes: AtomicUsize,
-    /// Bytes of the group's log, which updates this counter.
-    log_bytes: Arc<AtomicUsize>,
-    pub(crate) peer_memory: PeerMemory,
+    pub(crate) footprint: Box<Footprint>,
     pub protected: Box<parking_lot::Mutex<larder_engine::node::protection::ProtectedKeys>>,
     /// The group, for [`Partition::followers`].
     replicas: RwLock<Option<Weak<dyn Followers>>>,
@@ -130,10 +125,7 @@ impl PartitionGuard<'_> {
     /// Publishes the memory account now. Without this, others see it when the lock is released.
     #[inline]
     pub fn publish_memory(&mut self) {
-        let has_reader = self.state.keyspace.has_open_snapshot() && self.state.role == Role::Solo;
-        let reader_bytes = if has_reader { self.state.keyspace.snapshot_reader_bytes() } else { 0 };
-        self.partition.solo_reader_bytes.store(reader_bytes, Ordering::Relaxed);
-        self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
+        self.partition.footprint.publish(&mut self.state);
         if let Some(all) = &self.state.database_quotas {
             quota::publish(all, self.partition.id, &self.state.keyspace);
         }
@@ -178,7 +170,9 @@ impl Partition {
             applied: None,
             membership: Box::default(),
             before_resync: None,
+            discarded_for: None,
             reader_index: None,
+            readers_closed: 0,
             export: None,
             solo_log: None,
             uncommitted: None,
@@ -213,10 +207,7 @@ impl Partition {
             leader_search_failed_ns: AtomicU64::new(0),
             fences: Fences::default(),
             proposals: RwLock::new(None),
-            memory_bytes: AtomicUsize::new(0),
-            solo_reader_bytes: AtomicUsize::new(0),
-            log_bytes: Arc::default(),
-            peer_memory: PeerMemory::default(),
+            footprint: Box::default(),
             protected: Box::default(),
             replicas: RwLock::new(None),
             grouped: AtomicBool::new(false),
@@ -447,7 +438,12 @@ impl Partition {
 
     /// The idle time of the next eviction victim; `None` if unknown.
     pub fn unused(&self, now: Tick) -> Option<Duration> {
-        self.enter().and_then(|mut state| rank::unused(&mut state, now))
+        self.oldest_access().map(|last| Duration::from_millis(ms_of(now.saturating_sub(last))))
+    }
+
+    /// Its last access.
+    pub(super) fn oldest_access(&self) -> Option<Tick> {
+        self.enter().and_then(|mut state| rank::oldest_access(&mut state))
     }
 
     /// The memory that no eviction can free. `None` while the partition is busy.
@@ -458,16 +454,16 @@ impl Partition {
 
     /// Bytes of the keyspace, as of the last release of the lock.
     pub fn memory_bytes(&self) -> usize {
-        self.memory_bytes.load(Ordering::Relaxed)
+        self.footprint.data_bytes() + self.footprint.pre_image_bytes()
     }
 
     pub fn log_bytes(&self) -> usize {
-        self.log_bytes.load(Ordering::Relaxed)
+        self.footprint.log_bytes.load(Ordering::Relaxed)
     }
 
     /// The counter for the bytes of the group's log.
     pub(crate) fn log_account(&self) -> Arc<AtomicUsize> {
-        Arc::clone(&self.log_bytes)
+        Arc::clone(&self.footprint.log_bytes)
     }
 
     /// Whether this replica may serve reads locally, as far as is known without the lock: it is solo, or its lease

@@ -106,6 +106,10 @@ impl Partition {
                 Err(busy) => return busy,
             };
             let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
+            // It may have discarded them while it waited for a sibling, which would take it for having no keys.
+            if first.has_discarded_items() {
+                return MergeOutcome::Lost;
+            }
             if map_epoch <= first.keyspace.map_epoch() || !has_effect(first) {
                 return MergeOutcome::Done;
             }
@@ -127,6 +131,9 @@ impl Partition {
                 Err(busy) => return busy,
             };
         let [first, state] = &mut guards[..] else { return MergeOutcome::NotReady };
+        if state.has_discarded_items() {
+            return MergeOutcome::Lost;
+        }
         if !has_effect(state) {
             return MergeOutcome::Done;
         }
@@ -285,4 +292,48 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
         other.inherit_panic_mark(state.panic_mark());
     }
     tracing::info!("keys are split over the partitions again");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::PartitionTable;
+    use crate::partition::entry::{LeaderId, LogId};
+    use larder_base::ids::PartitionId;
+    use larder_keyspace::HashSeed;
+
+    /// Two followers that have merged after the entry 7.
+    fn merged() -> Arc<PartitionTable> {
+        let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
+        let table = PartitionTable::new([0, 1].map(new));
+        for partition in table.initial().iter().rev() {
+            set_applied(partition, 7);
+            assert!(partition.merge_or_split_now(None, PartitionMapEpoch(1)));
+        }
+        table
+    }
+
+    fn set_applied(partition: &Partition, index: u64) {
+        let mut state = partition.lock();
+        state.applied = Some(LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index });
+        state.publish_memory();
+    }
+
+    #[test]
+    fn discarded_items_are_not_split_among_the_siblings() {
+        for is_discarded in [false, true] {
+            let table = merged();
+            drop(is_discarded.then(|| table[0].lock().discard_items(9)));
+            assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
+            assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
+        }
+    }
+
+    #[test]
+    fn the_size_after_a_merge_belongs_to_its_entry() {
+        let table = merged();
+        assert_eq!(table[0].footprint.settled_index(), None);
+        set_applied(&table[0], 8);
+        assert_eq!(table[0].footprint.settled_index(), Some(8));
+    }
 }

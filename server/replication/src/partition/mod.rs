@@ -46,6 +46,7 @@ pub use fences::Fence;
 pub(crate) use fences::Fences;
 pub use guarded::{Partition, PartitionGuard};
 pub use lock_queue::{LockCheck, LockTicket};
+pub use memory::account::{WorkingKind, WorkingMemory};
 pub use memory::budget::MemoryBudget;
 pub use memory::quota::{Quota, growing_databases};
 pub use merge::MergeOutcome;

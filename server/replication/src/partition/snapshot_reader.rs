@@ -22,6 +22,8 @@ const RESYNC_POLL_PERIOD: Duration = Duration::from_millis(1);
 /// An open snapshot reader of a partition's keyspace. Closed when dropped.
 pub struct SnapshotReader {
     partition: Arc<Partition>,
+    /// [`PartitionState::readers_closed`] while this reader is open.
+    number: u64,
     /// The partition's clock when the snapshot reader was opened. The receiver needs it, since deadlines are judged by
     /// it in later entries.
     clock: UnixMs,
@@ -60,6 +62,18 @@ pub(crate) async fn open_resync_reader(
     None
 }
 
+/// Closes the open snapshot reader or export. Its owner learns of that when it reads next.
+pub(super) fn close(state: &mut PartitionState) {
+    (state.reader_index, state.export) = (None, None);
+    state.readers_closed += 1;
+    reclaim::later(state.keyspace.close_snapshot());
+}
+
+/// Whether the open snapshot reader is that of a transfer to another replica, which alone retains the log.
+pub(super) fn is_for_replica(state: &PartitionState) -> bool {
+    state.reader_index.is_some_and(|index| index != u64::MAX)
+}
+
 impl SnapshotReader {
     /// Opens a reader. The partition must not have another one open.
     pub(crate) fn open(partition: &Arc<Partition>, state: &mut PartitionState) -> Self {
@@ -72,6 +86,7 @@ impl SnapshotReader {
         let membership = Box::clone(&state.membership);
         Self {
             partition: Arc::clone(partition),
+            number: state.readers_closed,
             clock,
             shape,
             speculative,
@@ -83,7 +98,16 @@ impl SnapshotReader {
 
     /// Lets the log be compacted past the snapshot: no other replica will continue from it.
     pub fn release_log(&self) {
-        self.partition.run_or_defer(|state| state.reader_index = Some(u64::MAX));
+        self.unless_revoked(|state| state.reader_index = Some(u64::MAX));
+    }
+
+    fn unless_revoked(&self, change: fn(&mut PartitionState)) {
+        let number = self.number;
+        self.partition.run_or_defer(move |state| {
+            if state.readers_closed == number {
+                change(state);
+            }
+        });
     }
 
     /// The partition's clock when the snapshot reader was opened.
@@ -107,14 +131,14 @@ impl SnapshotReader {
     }
 
     /// Appends about `bytes` of encoded items to `out` and says whether more follow. `None` if the transfer has to
-    /// start again: the backlog of pre-images has passed `backlog_max` bytes, or the keys have moved to another
-    /// partition.
+    /// start again: the backlog of pre-images has passed `backlog_max` bytes, the reader was revoked, or the keys have
+    /// moved to another partition.
     pub async fn read(&mut self, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
         let mut state = self.partition.locked().await;
         if planted(Bug::SnapshotOfAnotherInstant) && !std::mem::replace(&mut self.opened, true) {
             state.keyspace.open_snapshot();
         }
-        let more = Self::read_from(&mut state, bytes, backlog_max, out);
+        let more = self.read_from(&mut state, bytes, backlog_max, out);
         self.backlog_bytes = state.keyspace.snapshot_backlog_bytes();
         more
     }
@@ -126,11 +150,19 @@ impl SnapshotReader {
 
     /// [`SnapshotReader::read`] for a thread that serves no connections: blocks on the lock.
     pub fn read_at_once(&mut self, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
-        Self::read_from(&mut self.partition.lock(), bytes, backlog_max, out)
+        self.read_from(&mut self.partition.lock(), bytes, backlog_max, out)
     }
 
-    fn read_from(state: &mut PartitionState, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
-        if !state.keyspace.has_open_snapshot() || state.keyspace.snapshot_backlog_bytes() > backlog_max {
+    fn read_from(
+        &self,
+        state: &mut PartitionState,
+        bytes: usize,
+        backlog_max: usize,
+        out: &mut BytesMut,
+    ) -> Option<bool> {
+        let backlog_bytes =
+            state.keyspace.snapshot_backlog_bytes().saturating_sub(state.keyspace.largest_pre_image_bytes());
+        if state.readers_closed != self.number || !state.keyspace.has_open_snapshot() || backlog_bytes > backlog_max {
             return None;
         }
         Some(state.keyspace.read_snapshot_part(bytes, out))
@@ -139,9 +171,6 @@ impl SnapshotReader {
 
 impl Drop for SnapshotReader {
     fn drop(&mut self) {
-        self.partition.run_or_defer(|state| {
-            state.reader_index = None;
-            reclaim::later(state.keyspace.close_snapshot());
-        });
+        self.unless_revoked(close);
     }
 }

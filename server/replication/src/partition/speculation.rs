@@ -145,7 +145,7 @@ impl PartitionState {
 
     /// Whether there is no other replica to resync from.
     pub(crate) fn is_sole_replica(&self) -> bool {
-        self.membership.membership().ids().count() <= 1
+        self.membership.membership().ids().count() <= 1 && !self.has_discarded_items()
     }
 
     pub(crate) fn pass_over(&mut self, entry: &Entry) {

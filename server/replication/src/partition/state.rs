@@ -54,6 +54,10 @@ pub struct PartitionState {
     /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
     /// delivered.
     pub(crate) before_resync: Option<Box<SnapshotMeta>>,
+    /// If the items were [discarded](Self::discard_items): the last entry of the snapshot that was arriving then.
+    pub(crate) discarded_for: Option<u64>,
+    /// The number of snapshot readers that were closed. A reader that finds it changed was revoked.
+    pub(super) readers_closed: u64,
     /// The log index of the open snapshot reader; `None` if none is open.
     pub(crate) reader_index: Option<u64>,
     /// Set if the snapshot reader is that of a backup.
@@ -241,9 +245,25 @@ impl PartitionState {
         self.applied = None;
         self.solo_log = None;
         *self.membership = StoredMembership::default();
-        self.uncommitted = None;
+        (self.uncommitted, self.discarded_for) = (None, None);
         self.clock = 0;
         self.replace_keyspace(Keyspace::new(self.keyspace.seed()))
+    }
+
+    /// Gives up the items of a stale replica, for a snapshot that ends at the entry `index`. Returns them, to be
+    /// dropped after the lock is released.
+    pub(crate) fn discard_items(&mut self, index: u64) -> Keyspace {
+        self.read_lease.give_up();
+        self.lose_track();
+        self.discarded_for = Some(index);
+        self.stats.iter().for_each(|stats| _ = stats.replicas_discarded.add(1));
+        self.replace_keyspace(Keyspace::of_shape(self.keyspace.seed(), self.keyspace.shape()))
+    }
+
+    /// Whether the keyspace lacks the items of the applied entries, until a snapshot is installed.
+    #[inline]
+    pub fn has_discarded_items(&self) -> bool {
+        self.discarded_for.is_some()
     }
 
     /// Makes a solo partition refuse all commands, also those that other nodes forward.

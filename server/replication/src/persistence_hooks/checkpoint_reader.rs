@@ -2,6 +2,7 @@
 
 use crate::partition::entry::LogId;
 use crate::partition::{Partition, PartitionState, Role, SnapshotReader};
+use larder_base::planted::{Bug, planted};
 use larder_keyspace::transactions::TransactionId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ const QUARANTINE_WAIT_NS: u64 = 3_000_000_000;
 /// Why a replica cannot be checkpointed now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointObstacle {
-    /// This node has no replica, or the replica has received nothing yet.
+    /// This node has no replica, or the replica has no items.
     NotHere,
     /// A snapshot is being sent, a merge or split is in progress, or there are uncommitted effects. This is temporary.
     Busy,
@@ -69,7 +70,7 @@ impl Partition {
         if state.keyspace.transactions().lock_of(id).is_some() {
             return self.open_reader_of(&mut state, false);
         }
-        let is_empty = state.role == Role::Absent || state.applied.is_none();
+        let is_empty = state.role == Role::Absent || state.applied.is_none() || state.has_discarded_items();
         Err(if is_empty { CheckpointObstacle::NotHere } else { CheckpointObstacle::Busy })
     }
 
@@ -88,13 +89,14 @@ impl Partition {
             Role::Solo => true,
             Role::Leader | Role::Follower(_) => state.applied.is_some(),
         };
-        if !is_here {
+        if !is_here || state.has_discarded_items() && !planted(Bug::DiscardedReplicaIsSaved) {
             return Err(CheckpointObstacle::NotHere);
         }
         if state.keyspace.extent().is_in_transit() && !is_last || state.reader_index.is_some() {
             return Err(CheckpointObstacle::Busy);
         }
         match state.speculative_entry() {
+            _ if planted(Bug::DiscardedReplicaIsSaved) && state.has_discarded_items() => {}
             None => {}
             // The items have diverged from the log.
             Some(_) if is_last && state.has_lost_track() && !state.is_sole_replica() => {

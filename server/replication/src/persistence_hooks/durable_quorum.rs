@@ -66,7 +66,7 @@ async fn ask_disk<RT: AsyncRuntime>(group: &Group<RT>, to: ReplicaId, is_awaited
 pub(crate) fn is_unsaved<RT: AsyncRuntime>(group: &Group<RT>, is_awaited: bool) -> bool {
     let Some(wal) = group.host.wal.get() else { return false };
     // The gap is noted only after the items were replaced.
-    let lacks = group.resync.is_replaced() || wal.has_gap(group.partition.id());
+    let lacks = group.resync.is_replaced() || group.has_discarded_items() || wal.has_gap(group.partition.id());
     if lacks && is_awaited {
         wal.request_checkpoint();
     }

@@ -1,6 +1,6 @@
 //! A group's log, which is kept in memory.
 //!
-//! Its bytes count against the node's memory limit. A checkpoint stores it with the vote ([`RaftState`]), and with
+//! Its bytes are part of the node's memory budget. A checkpoint stores it with the vote ([`RaftState`]), and with
 //! `appendonly` a [`Recorder`] writes each entry and vote to the write-ahead log before it counts. A replica that has
 //! lost either comes back under a new Raft id (see [`ReplicaId`]).
 
@@ -197,16 +197,27 @@ impl MemoryLog {
         Some((id, state.entries.range((index + 1 - state.first()) as usize..).any(is_sought)))
     }
 
-    /// Index of the last entry to purge so that at most `bytes` of the log stay.
-    pub(super) fn surplus(&self, bytes: usize) -> u64 {
+    /// Index of the last entry to purge so that at most `bytes` of the log stay, but at most `index_max`.
+    pub(super) fn surplus(&self, bytes: usize, index_max: u64) -> u64 {
         let state = self.inner.state.lock();
         let mut surplus = self.bytes().saturating_sub(bytes);
         let goes = |entry: &&Entry| {
-            let goes = surplus > 0;
+            let goes = surplus > 0 && entry.log_id.index <= index_max;
             surplus = surplus.saturating_sub(entry_bytes(entry));
             goes
         };
         (state.first() + state.entries.iter().take_while(goes).count() as u64).saturating_sub(1)
+    }
+
+    /// By how much the entries after `index` exceed `bytes`. Counts from the nearer end of the log.
+    pub(super) fn excess_after(&self, index: u64, bytes: usize) -> usize {
+        let state = self.inner.state.lock();
+        let before = (index.saturating_add(1).saturating_sub(state.first()) as usize).min(state.entries.len());
+        let after = match before < state.entries.len() / 2 {
+            true => self.bytes() - state.entries.range(..before).map(entry_bytes).sum::<usize>(),
+            false => state.entries.range(before..).map(entry_bytes).sum(),
+        };
+        after.saturating_sub(bytes)
     }
 
     /// Log ids of the last purged entry and of the last entry.
@@ -426,7 +437,7 @@ mod tests {
         }
         let one = log.bytes() / 10;
         for (kept, expected) in [(10 * one, 0), (10 * one - 1, 0), (9 * one - 1, 1), (one, 8), (0, 9)] {
-            assert_eq!(log.surplus(kept), expected, "keep {kept}");
+            assert_eq!(log.surplus(kept, u64::MAX), expected, "keep {kept}");
         }
     }
 

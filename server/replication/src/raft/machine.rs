@@ -31,7 +31,7 @@ pub enum SnapshotData {
     /// On the receiver: the items that arrived, the partition's clock when the snapshot was taken, and the entry after
     /// it whose changes are already among the items.
     Staged(Box<Keyspace>, UnixMs, Option<SpeculativeEntry>),
-    /// The partition already has an open snapshot reader; try again later.
+    /// The partition already has an open snapshot reader, or has discarded its items; try again later.
     Busy,
 }
 
@@ -151,7 +151,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         export::close(&mut state);
         let meta = state.snapshot_meta();
         // A script's uncommitted entry is no reason to wait: its commit may need the snapshot's receiver.
-        if state.reader_index.is_some() {
+        if state.reader_index.is_some() || state.has_discarded_items() {
             self.partition.request_reader(ReaderPurpose::Sending);
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
         }

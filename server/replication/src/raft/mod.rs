@@ -6,7 +6,7 @@ mod entry_builder;
 mod group;
 mod handover;
 mod in_flight;
-mod inbox;
+pub(crate) mod inbox;
 mod lease;
 mod lease_holders;
 mod log;

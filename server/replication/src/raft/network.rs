@@ -8,15 +8,17 @@ use super::Group;
 use super::append_pipeline::Outgoing;
 use super::append_pipeline::{Transport, send_all};
 use super::codec::{Malformed, Reader, WriteMessage};
-use super::group::GroupHost;
+use super::group::{GroupHost, discard};
 use super::in_flight::InFlightWindow;
 use super::log::{MemoryLog, entry_bytes};
 use super::machine::{Machine, Snapshot, SnapshotData};
 use super::messages::AppendResponse;
 use super::part_size::{PartSizer, Urgency};
+use super::throttle::OutgoingSnapshot;
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, Mutations, Payload, SnapshotMeta};
-use crate::partition::memory::peers::ReportedMemory;
+use crate::partition::memory::compat::FreeMemory;
+use crate::partition::memory::report::MemoryReport;
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -321,6 +323,11 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
     ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
         self.call(Kind::SnapshotBegin, PART_TIMEOUT, |out| put_snapshot_begin(out, transfer, &vote, &meta, &items))
             .await?;
+        let (to, index) = (self.address.to, meta.last_log_id.map_or(0, |id| id.index));
+        let is_for_voter = self.group()?.voters().0.contains(&to);
+        if is_for_voter {
+            discard::until_dispensable(&*self.group()?, to, index).await;
+        }
         let (mut number, mut sent_bytes, mut sizer) = (0u32, 0, PartSizer::new());
         let boot_ns = self.host.env.boot_ns;
         let (start_ns, sending) = (boot_ns(), self.host.throttle.begin(self.partition.id()));
@@ -334,20 +341,23 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             let Some(more) = more else {
                 return Err(unreachable("too much changed while the snapshot was sent; it starts again"));
             };
-            let sent = part.len();
+            let (sent, may_discard) = (part.len(), discard::is_dispensable(&*self.group()?, to, index));
             self.call_long(Kind::SnapshotPart, PART_TIMEOUT, part.len() + 256, |out| {
                 out.put_u64_le(transfer);
                 out.put_u32_le(number);
                 out.put_bytes_value(&part);
+                out.put_u8(may_discard.into());
             })
             .await?;
             number += 1;
             if !more {
                 break;
             }
-            let (log_bytes, all_bytes) = (self.partition.log_bytes(), self.partition.memory_bytes());
-            let log_bytes_max = self.host.budget.log_bytes_for_replicas_max(all_bytes);
-            let log_grows = log_bytes > log_bytes_max / LOG_THROTTLE_DIVISOR;
+            sent_bytes += sent;
+            let left_bytes = (self.partition.memory_bytes() + saved_bytes).saturating_sub(sent_bytes);
+            let ratio_left = (left_bytes as f64 / sent_bytes.max(1) as f64).min(1e6);
+            let log_grows =
+                self.throttle_writers(&sending, Duration::from_nanos(boot_ns() - start_ns).mul_f64(ratio_left));
             // Resyncs are rare and urgent. And a transfer that does not keep up with the writes would have to restart.
             let is_hurried = end == Kind::ItemsEnd
                 || items.backlog_bytes() > BACKLOG_BYTES_MAX / 4
@@ -356,20 +366,12 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             let now_ns = boot_ns();
             let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
             let sharers = if sizer.are_held_up() { self.host.throttle.sending() + receiving } else { 1 };
+            let is_repair = is_for_voter || self.host.throttle.lacks_replicas(self.partition.id());
             let (urgency, pause) = match is_hurried {
                 true => (Urgency::Urgent, Duration::ZERO),
-                false => self.host.throttle.pause(self.partition.id(), sent, begun_ns, now_ns, sharers),
+                false => self.host.throttle.pause(is_repair, sent, begun_ns, now_ns, sharers),
             };
             sizer.sent(urgency, read_ns, now_ns - begun_ns);
-            sent_bytes += sent;
-            if log_grows {
-                let ratio_left = (all_bytes + saved_bytes).saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
-                let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(ratio_left.min(1e6));
-                // Leave headroom for the writes that arrive while the replica catches up.
-                sending.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);
-            } else {
-                sending.release();
-            }
             self.pause_transfer(pause).await;
         }
         let answer = self.call(end, PART_TIMEOUT, |out| {
@@ -380,6 +382,39 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
         // Until now the log is kept for the receiver.
         drop(items);
         answer
+    }
+
+    /// Throttles writers if the log and the pre-images would outgrow their allowance in the time that is `left`.
+    /// Returns whether they have grown enough for that to matter.
+    fn throttle_writers(&self, sending: &OutgoingSnapshot<'_>, left: Duration) -> bool {
+        let (footprint, bytes_max) = (&self.partition.footprint, self.host.budget.catch_up_bytes_max(&self.partition));
+        let bytes = footprint.catch_up_bytes.load(Ordering::Relaxed) + footprint.pre_image_bytes().min(bytes_max / 2);
+        let has_grown = bytes > bytes_max / LOG_THROTTLE_DIVISOR;
+        match has_grown {
+            // Leave headroom for the writes that arrive while the replica catches up.
+            true => sending.limit((bytes_max / 8 * 7).saturating_sub(bytes), left),
+            false => sending.release(),
+        }
+        has_grown
+    }
+
+    /// Reads what a reply to AppendEntries says of the memory and the disk of its node.
+    fn note_resources(&self, answer: &mut Reader) -> Result<(), Malformed> {
+        let (budget, node, now_ns) = (&self.host.budget, self.address.to.node, (self.host.env.boot_ns)());
+        let (free, demand) = (answer.u64()?, answer.u64()? as usize);
+        self.host.full_disks.note(node, answer.u8()? != 0);
+        self.partition.replica_headroom.note(node, answer.u32()?, now_ns);
+        let (applied, is_compressing, is_exhausted) = (answer.u64()?, answer.u8()? != 0, answer.u8()? != 0);
+        let report = match answer.0.is_empty() {
+            true => FreeMemory { free, demand, applied, is_compressing, is_exhausted }.into_report(
+                budget,
+                node,
+                self.partition.id(),
+            ),
+            false => MemoryReport::read(answer)?,
+        };
+        report.into_iter().for_each(|report| budget.note_report(node, report, now_ns));
+        Ok(())
     }
 
     /// Pauses between two parts of a snapshot, but not while a checkpoint waits for the snapshot reader.
@@ -416,8 +451,14 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             request.entries.iter_mut().for_each(turn_round);
         }
         self.partition.announced_index.fetch_max(request.leader_commit.map_or(0, |id| id.index), Ordering::AcqRel);
+        let needed_after = self.group().map_or(u64::MAX, |group| group.needed_after.load(Ordering::Relaxed));
+        let report = self.host.budget.report_to(self.address.to.node, (self.host.env.boot_ns)());
         let bytes = 256 + request.entries.iter().map(entry_bytes).sum::<usize>();
-        self.message(Kind::Append, bytes, |out| out.put_append_request(&request))
+        self.message(Kind::Append, bytes + report.as_ref().map_or(0, MemoryReport::bytes), |out| {
+            out.put_append_request(&request);
+            out.put_u64_le(needed_after);
+            MemoryReport::write(report.as_ref(), out);
+        })
     }
 
     fn send(
@@ -442,20 +483,7 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             }
             let mut answer = answer?;
             let response = answer.append_response().map_err(unreachable)?;
-            let free = answer.u64().map_err(unreachable)?;
-            let demand = answer.u64().map_err(unreachable)? as usize;
-            let now_ns = (self.host.env.boot_ns)();
-            self.host.full_disks.note(self.address.to.node, answer.u8().map_err(unreachable)? != 0);
-            // Version 0.3 does not send these.
-            let headroom = answer.u32().unwrap_or(0);
-            let (applied, is_compressing) = (answer.u64().unwrap_or(u64::MAX), answer.u8().is_ok_and(|it| it != 0));
-            let is_exhausted = answer.u8().is_ok_and(|it| it != 0);
-            let memory = ReportedMemory { free, demand, applied, is_compressing, is_exhausted };
-            self.partition.peer_memory.note_report(self.address.to.node, memory, now_ns);
-            self.partition.replica_headroom.note(self.address.to.node, headroom, now_ns);
-            if demand > 0 {
-                self.host.budget.request_eviction();
-            }
+            self.note_resources(&mut answer).map_err(unreachable)?;
             let acked = range.last.filter(|_| response == AppendResponse::Success).map_or(0, |id| id.index);
             let is_spare = group.record_answer(leader, self.address.to, acked);
             if range.prev != range.last {

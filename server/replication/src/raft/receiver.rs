@@ -4,12 +4,12 @@ use super::codec::{Malformed, Reader};
 use super::machine::{Snapshot, SnapshotData};
 use super::network::PART_TIMEOUT;
 use super::types::Vote;
-use crate::partition::MemoryBudget;
-use crate::partition::SpeculativeEntry;
 use crate::partition::entry::{LeaderId, SnapshotMeta};
+use crate::partition::memory::footprint::Charge;
+use crate::partition::{MemoryBudget, Partition, SpeculativeEntry};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::ReplicaId;
-use larder_keyspace::{HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
+use larder_keyspace::{Keyspace, KeyspaceShape, SnapshotLoader, reclaim};
 use std::sync::Arc;
 
 /// A snapshot that has arrived completely, and the vote of its sender.
@@ -30,6 +30,19 @@ const SPEED_AGE_MAX_NS: u64 = 10_000_000_000;
 /// A transfer is dropped after this long without a part. By then its sender has given up, however long the part is.
 const INCOMING_IDLE_MAX_NS: u64 = 6 * PART_TIMEOUT.as_nanos() as u64;
 
+/// A part is sent after the reply to the one before. So its permission to discard items counts from that reply, for
+/// this long: one that has waited in a buffer may be of a leader that is gone.
+const PERMISSION_NS: u64 = 500_000_000;
+
+/// A snapshot for which the receiver may discard its items.
+pub(super) struct Replacement {
+    pub from: ReplicaId,
+    /// Its last entry.
+    pub index: u64,
+    /// Its memory so far.
+    pub bytes: usize,
+}
+
 /// A snapshot that is arriving.
 struct Incoming {
     transfer: u64,
@@ -45,6 +58,9 @@ struct Incoming {
     last_part_ns: u64,
     begun_ns: u64,
     keyspace: Box<SnapshotLoader>,
+    charge: Charge,
+    /// The boot time until which the present items may be discarded. `None` if they must stay for this transfer.
+    permission_ns: Option<u64>,
     /// Held while it arrives: one incoming snapshot a node at a time.
     _permit: tokio::sync::OwnedSemaphorePermit,
 }
@@ -72,7 +88,7 @@ impl Receiver {
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
-        seed: HashSeed,
+        partition: &Partition,
         permits: &Arc<tokio::sync::Semaphore>,
         now_ns: u64,
     ) -> Result<bool, Malformed> {
@@ -80,7 +96,7 @@ impl Receiver {
         let vote = reader.vote()?;
         let meta = reader.snapshot_meta()?;
         let clock = reader.u64()?;
-        self.incoming = None;
+        self.abandon();
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
         let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
         let speculative = match reader.u64() {
@@ -90,7 +106,7 @@ impl Receiver {
             }
             Err(_) => None,
         };
-        let keyspace = Box::new(SnapshotLoader::into(Keyspace::of_shape(seed, shape)));
+        let keyspace = Box::new(SnapshotLoader::into(Keyspace::of_shape(partition.seed(), shape)));
         self.incoming = Some(Incoming {
             transfer,
             from,
@@ -103,6 +119,8 @@ impl Receiver {
             last_part_ns: now_ns,
             begun_ns: now_ns,
             keyspace,
+            charge: Charge::to(&partition.footprint.incoming_bytes),
+            permission_ns: Some(0),
             _permit: permit,
         });
         Ok(true)
@@ -125,21 +143,40 @@ impl Receiver {
             return Ok(false);
         }
         if number != incoming.next {
-            self.incoming = None;
+            self.abandon();
             return Ok(false);
         }
         incoming.next += 1;
-        incoming.last_part_ns = now_ns;
+        // Version 0.4 does not send this.
+        let may_discard = reader.u8().is_ok_and(|flag| flag != 0);
+        let until_ns = if may_discard { incoming.last_part_ns + PERMISSION_NS } else { 0 };
+        (incoming.permission_ns, incoming.last_part_ns) = (incoming.permission_ns.and(Some(until_ns)), now_ns);
         let loaded = incoming.keyspace.load(&part, tick);
         if loaded.is_err() {
-            self.incoming = None;
+            self.abandon();
         } else {
             incoming.compresses |= budget.must_compress_load(incoming.bytes());
             if incoming.compresses {
                 incoming.keyspace.compress(&budget.compressor, part.len(), tick);
             }
+            incoming.charge.set(incoming.keyspace.memory_bytes());
         }
         loaded.map(|()| true).map_err(|_| Malformed)
+    }
+
+    /// The arriving snapshot, if the present items may be discarded for it.
+    pub(super) fn replacement(&self, now_ns: u64) -> Option<Replacement> {
+        let incoming = self.incoming.as_ref().filter(|incoming| Some(now_ns) < incoming.permission_ns)?;
+        Some(Replacement {
+            from: incoming.from,
+            index: incoming.meta.last_log_id?.index,
+            bytes: incoming.bytes() as usize,
+        })
+    }
+
+    /// Keeps the present items until the current transfer ends.
+    pub(super) fn forbid_discarding(&mut self) {
+        self.incoming.iter_mut().for_each(|incoming| incoming.permission_ns = None);
     }
 
     /// Ends a transfer and returns the snapshot if it is complete.
@@ -158,8 +195,9 @@ impl Receiver {
 
     /// Drops a transfer whose sender has given up or is gone. Otherwise this node could receive no other snapshot.
     pub(super) fn expire(&mut self, now_ns: u64) {
-        let is_silent = |incoming: &mut Incoming| now_ns.saturating_sub(incoming.last_part_ns) > INCOMING_IDLE_MAX_NS;
-        self.incoming.take_if(is_silent);
+        if self.last_part_ns().is_some_and(|at_ns| now_ns.saturating_sub(at_ns) > INCOMING_IDLE_MAX_NS) {
+            self.abandon();
+        }
     }
 
     /// The memory used by the incoming snapshot, if any, and its speed or that of a recent one (0 if unknown).
@@ -176,6 +214,7 @@ impl Receiver {
 
     /// Drops the current transfer.
     pub(super) fn abandon(&mut self) {
-        self.incoming = None;
+        // Dropping a large keyspace takes long.
+        self.incoming.take().into_iter().for_each(|incoming| reclaim::later(incoming.keyspace));
     }
 }

@@ -6,9 +6,9 @@
 //! the other replica:                                   send a snapshot ----------+
 //! ```
 //! This happens when a script's entry was lost (`partition::speculation`), when a sibling partition no longer has the
-//! keys of a merge or split (`partition::merge`), and to end a quarantine (`group::quarantine`). If the replica stopped
-//! instead, its vote would be missing, and an acknowledged write held only by it and one other replica would be lost
-//! with that other replica.
+//! keys of a merge or split (`partition::merge`), when stale items were discarded (`group::discard`), and to end a
+//! quarantine (`group::quarantine`). If the replica stopped instead, its vote would be missing, and an acknowledged
+//! write held only by it and one other replica would be lost with that other replica.
 //!
 //! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.
 
@@ -141,13 +141,17 @@ impl Resync {
         self.state.lock().replaced
     }
 
+    pub fn is_waiting(&self) -> bool {
+        self.state.lock().wanted.is_some()
+    }
+
     pub fn has_stalled(&self) -> bool {
         let state = self.state.lock();
         state.asked - state.asked_before > STALLED_REQUESTS
     }
 
     /// If it is time to ask another replica: the index that its snapshot must contain, and the number of earlier
-    /// requests. `last_part_ns` is the boot time of the last part of an incoming snapshot.
+    /// requests in this resync. `last_part_ns` is the boot time of the last part of an incoming snapshot.
     pub fn ask(&self, now_ns: u64, last_part_ns: Option<u64>) -> Option<(u64, usize)> {
         let mut state = self.state.lock();
         let index = state.wanted?;
@@ -157,7 +161,7 @@ impl Resync {
             return None;
         }
         (state.asked_ns, state.asked) = (now_ns, state.asked + 1);
-        Some((index, state.asked - 1))
+        Some((index, state.asked - 1 - state.asked_before))
     }
 
     /// Accepts a resync's snapshot, if it is still needed.

@@ -96,7 +96,6 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
     Arc::new(GroupHost {
         throttle: SnapshotThrottle::default(),
         wal: OnceLock::new(),
-        checkpoints_at_stop: false.into(),
         full_disks: Default::default(),
         follower_reads: Default::default(),
         diverged: Default::default(),
@@ -196,6 +195,24 @@ async fn an_acknowledged_write_is_on_every_replica_and_survives_its_leader() {
     for group in groups {
         group.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_replica_that_has_discarded_its_items_resyncs_when_entries_come() {
+    let wire = Arc::new(Wire::default());
+    let groups = three_replicas(&wire).await;
+    write(&groups, "before", "1").await;
+    let stale = groups.iter().find(|group| !group.leads()).unwrap().partition();
+    until(|| value(stale, "before")).await;
+    drop(stale.lock().discard_items(u64::MAX));
+    write(&groups, "after", "2").await;
+    while value(stale, "after").is_none() {
+        futures::future::join_all(groups.iter().map(|group| group.run_housekeeping())).await;
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(value(stale, "before").as_deref(), Some(&b"1"[..]));
+    assert!(!stale.lock().has_discarded_items());
+    futures::future::join_all(groups.iter().map(|group| group.stop())).await;
 }
 
 #[tokio::test]

@@ -1,14 +1,15 @@
 //! Throttles outgoing snapshots to protect client latency.
 //!
-//! Repairs (snapshots for partitions that lack replicas) may go faster than rebalancing, and have a separate budget, so
-//! that they never wait for it.
+//! Repairs (snapshots for voters, and for partitions that lack replicas) may go faster than rebalancing, and have a
+//! separate budget, so that they never wait for it.
 //!
 //! Unless an operator sets a rate, repairs run at full speed, and rebalancing pauses between parts in proportion to the
 //! time that the last part took. So it uses only spare capacity: on busy CPUs, parts take longer and also get smaller
 //! ([`part_size`](super::part_size)). That time is then divided among all snapshots that the node sends or receives.
 //!
 //! The log is retained while a snapshot is sent. Writers are throttled if it would outgrow its budget before the
-//! transfer ends: otherwise it would be compacted, and the snapshot would have to be sent again, forever.
+//! transfer ends: otherwise it would be compacted, and the snapshot would have to be sent again, forever. The same
+//! holds while a follower catches up from the log.
 
 use super::part_size::Urgency;
 use larder_base::ids::PartitionId;
@@ -27,6 +28,13 @@ const WRITERS_REST_MAX: Duration = Duration::from_millis(100);
 /// The longest pause between parts: the receiver drops a transfer that stalls.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// Why writers are throttled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Snapshot,
+    Laggard,
+}
+
 #[derive(Debug, Default)]
 pub struct SnapshotThrottle {
     /// Bytes a second; 0 to use spare capacity.
@@ -36,7 +44,7 @@ pub struct SnapshotThrottle {
     /// Boot times until which the budgets are spent: for rebalancing, and for repairs.
     spent_ns: [Mutex<u64>; 2],
     /// Bytes a second by which the logs of some partitions may grow.
-    log_rates: Mutex<BTreeMap<PartitionId, u64>>,
+    log_rates: Mutex<BTreeMap<(PartitionId, Cause), u64>>,
     /// Whether `log_rates` has any, which saves taking its lock.
     slows_writers: AtomicBool,
     /// Number of snapshots that this node is sending.
@@ -53,17 +61,12 @@ impl OutgoingSnapshot<'_> {
     /// Lets the log grow by `bytes` within `time`.
     pub(super) fn limit(&self, bytes: usize, time: Duration) {
         let rate = (bytes as f64 / time.as_secs_f64().max(0.001)) as u64;
-        self.throttle.log_rates.lock().insert(self.partition, rate.max(1));
-        self.throttle.slows_writers.store(true, Ordering::Relaxed);
+        self.throttle.set_log_rate(self.partition, Cause::Snapshot, Some(rate.max(1)));
     }
 
     /// Lets it grow at any rate.
     pub(super) fn release(&self) {
-        if self.throttle.slows_writers.load(Ordering::Relaxed) {
-            let mut rates = self.throttle.log_rates.lock();
-            rates.remove(&self.partition);
-            self.throttle.slows_writers.store(!rates.is_empty(), Ordering::Relaxed);
-        }
+        self.throttle.set_log_rate(self.partition, Cause::Snapshot, None);
     }
 }
 
@@ -79,6 +82,22 @@ impl SnapshotThrottle {
     pub fn set(&self, rate: u64, complete: BTreeSet<PartitionId>) {
         self.rate.store(rate, Ordering::Relaxed);
         *self.complete.lock() = complete;
+    }
+
+    /// Limits the growth of a log to so many bytes a second, for a follower that lags.
+    pub(super) fn limit_for_laggard(&self, partition: PartitionId, rate: Option<usize>) {
+        self.set_log_rate(partition, Cause::Laggard, rate.map(|rate| rate as u64));
+    }
+
+    fn set_log_rate(&self, partition: PartitionId, cause: Cause, rate: Option<u64>) {
+        if rate.is_some() || self.slows_writers.load(Ordering::Relaxed) {
+            let mut rates = self.log_rates.lock();
+            match rate {
+                Some(rate) => rates.insert((partition, cause), rate),
+                None => rates.remove(&(partition, cause)),
+            };
+            self.slows_writers.store(!rates.is_empty(), Ordering::Relaxed);
+        }
     }
 
     pub(super) fn begin(&self, partition: PartitionId) -> OutgoingSnapshot<'_> {
@@ -97,34 +116,38 @@ impl SnapshotThrottle {
         if !self.slows_writers.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
-        let rate = self.log_rates.lock().get(&partition).copied();
+        let causes = (partition, Cause::Snapshot)..=(partition, Cause::Laggard);
+        let rate = self.log_rates.lock().range(causes).map(|(_, rate)| *rate).min();
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64).min(WRITERS_REST_MAX))
     }
 
-    /// The urgency of a partition's snapshot, and the pause after a part of `bytes` that started at `begun_ns`. Spare
+    pub(super) fn lacks_replicas(&self, partition: PartitionId) -> bool {
+        !self.complete.lock().contains(&partition)
+    }
+
+    /// The urgency of a snapshot, and the pause after a part of `bytes` that started at `begun_ns`. Spare
     /// capacity is divided among `sharers` transfers.
     pub(super) fn pause(
         &self,
-        partition: PartitionId,
+        is_repair: bool,
         bytes: usize,
         begun_ns: u64,
         now_ns: u64,
         sharers: usize,
     ) -> (Urgency, Duration) {
         let rate = self.rate.load(Ordering::Relaxed);
-        let is_missing = !self.complete.lock().contains(&partition);
         if rate == 0 {
             let rests = (RESTS + 1) * sharers.max(1) as u64 - 1;
             let rest_ns = (rests * now_ns.saturating_sub(begun_ns)).min(REST_NS_MAX);
-            return if is_missing {
+            return if is_repair {
                 (Urgency::Urgent, Duration::ZERO)
             } else {
                 (Urgency::Yielding, Duration::from_nanos(rest_ns))
             };
         }
-        let rate = if is_missing { rate.saturating_mul(REPAIR_RATE_FACTOR) } else { rate };
+        let rate = if is_repair { rate.saturating_mul(REPAIR_RATE_FACTOR) } else { rate };
         let cost_ns = (bytes as u128 * 1_000_000_000 / u128::from(rate)) as u64;
-        let mut spent_ns = self.spent_ns[usize::from(is_missing)].lock();
+        let mut spent_ns = self.spent_ns[usize::from(is_repair)].lock();
         // A part that was late for another reason is not charged, and unused budget does not accumulate. A shortened
         // pause leaves no debt.
         let latest_ns = now_ns + PAUSE_MAX.as_nanos() as u64;
@@ -144,7 +167,9 @@ mod tests {
         let throttle = SnapshotThrottle::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         throttle.set(1000, [moves].into());
-        let pause = |partition, bytes, now_ns| throttle.pause(partition, bytes, now_ns, now_ns, 1).1.as_millis();
+        let pause = |partition, bytes, now_ns| {
+            throttle.pause(throttle.lacks_replicas(partition), bytes, now_ns, now_ns, 1).1.as_millis()
+        };
         assert_eq!(pause(moves, 1000, 0), 1000);
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
         assert_eq!(pause(lacks, 1000, 0), 250);
@@ -172,11 +197,13 @@ mod tests {
         let throttle = SnapshotThrottle::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         throttle.set(0, [moves].into());
-        let pause = |partition, took_ms: u64| throttle.pause(partition, 1000, 0, took_ms * 1_000_000, 1).1.as_millis();
+        let pause = |partition, took_ms: u64| {
+            throttle.pause(throttle.lacks_replicas(partition), 1000, 0, took_ms * 1_000_000, 1).1.as_millis()
+        };
         assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
         assert_eq!(pause(lacks, 1000), 0);
         assert_eq!(
-            throttle.pause(moves, 1000, 0, 1_000_000, 3).1.as_millis(),
+            throttle.pause(throttle.lacks_replicas(moves), 1000, 0, 1_000_000, 3).1.as_millis(),
             11,
             "a twelfth of the time for each of three"
         );

@@ -1,7 +1,7 @@
 //! Stats of the replicas and the memory of a running node.
 
 use super::Node;
-use crate::app::{keyspace_stats, slot_sizes, system};
+use crate::app::{keyspace_stats, sampler, slot_sizes, system};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::clock;
@@ -71,13 +71,11 @@ impl NodeStats for Node {
         let logs: u64 = self.cluster.replicas().groups().iter().map(|group| group.log_bytes() as u64).sum();
         let client_bytes = |client: &Arc<Client>| client.memory.small_bytes() + size_of::<Client>() as u64;
         let waiting: u64 = self.partitions().iter().map(|partition| partition.waiting().1 as u64).sum();
-        let messages = self.clients.subscriptions.bytes() as u64
-            + self.clients.other_nodes.bytes() as u64
-            + self.clients.scripts.bytes() as u64
-            + self.clients.tracking.bytes() as u64;
-        let overhead: u64 = messages + waiting + self.clients.list().iter().map(client_bytes).sum::<u64>();
+        let optional = sampler::count_client_memory(self) as u64;
+        let kept = (self.clients.scripts.bytes() + self.clients.tracking.bytes()) as u64;
+        let overhead: u64 = kept + waiting + self.clients.list().iter().map(client_bytes).sum::<u64>();
         self.cluster.budget().set_overhead_bytes(overhead as usize);
-        let clients = overhead + self.clients.large_bytes() as u64;
+        let clients = overhead + optional + self.clients.large_bytes() as u64;
         let compression = self.cluster.budget().compressor.stats();
         let used = dataset + logs + clients + compression.dictionary_bytes;
         let peak = self.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);

@@ -54,6 +54,13 @@ impl Node {
         })
     }
 
+    fn resync_trouble(&self) -> Option<String> {
+        let count = self.cluster.replicas().groups().iter().filter(|group| group.is_resyncing()).count();
+        (count > 0).then(|| {
+            format!("it is resyncing {count} of its replicas from other nodes: stop no other node until that has ended")
+        })
+    }
+
     fn migration_trouble(&self) -> Option<String> {
         self.dispatcher()?.placement.migration_lacks_memory().then(|| {
             "its key migration has stalled, because a receiving node is full: raise maxmemory, delete keys, or drop a \
@@ -73,6 +80,7 @@ impl Node {
     fn trouble(&self) -> Option<String> {
         self.disk_trouble()
             .or_else(|| self.replica_trouble())
+            .or_else(|| self.resync_trouble())
             .or_else(|| replicaof::abandoned_ttls(self))
             .or_else(|| self.migration_trouble())
             .or_else(|| self.loss_trouble())

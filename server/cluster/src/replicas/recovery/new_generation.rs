@@ -27,12 +27,19 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         assignment: &Assignment,
         survivor: &Group<RT>,
     ) {
-        survivor.apply_rest().await;
+        survivor.until_machine_ends().await;
+        // Such a replica's node is chosen only for its disk.
+        let has_items = !survivor.has_discarded_items();
+        if has_items {
+            survivor.apply_rest().await;
+        }
         let (partition, map_epoch) = (self.partition(id), assignment.map_epoch);
-        let (last, own_epoch) = (partition.last_applied(), partition.map_epoch());
+        let (last, own_epoch) = (partition.last_applied().filter(|_| has_items), partition.map_epoch());
         // The entries of a merge or split were lost with the majority, and no node will order them again.
-        let has_missed_epoch =
-            assignment.last_loss == Some(assignment.generation) && id.0 < self.initial_count() && own_epoch < map_epoch;
+        let has_missed_epoch = has_items
+            && assignment.last_loss == Some(assignment.generation)
+            && id.0 < self.initial_count()
+            && own_epoch < map_epoch;
         let is_outdated =
             has_missed_epoch && !(own_epoch == map_epoch.before() && partition.merge_or_split_now(None, map_epoch));
         if is_outdated {

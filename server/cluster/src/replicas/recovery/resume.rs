@@ -7,6 +7,7 @@ use super::replay::speculative_entry;
 use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::ReplicaManager;
 use futures::future::join_all;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Keyspace, reclaim};
@@ -21,10 +22,6 @@ use std::time::Duration;
 
 /// Pause before a disk that has failed is read again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// A replica that needs a snapshot holds its items twice for a while. It starts empty instead if they take more than
-/// this, and more than a quarter of the memory limit.
-const DOUBLED_BYTES_MAX: usize = 64 << 20;
 
 /// Why a replica cannot resume.
 #[derive(Debug, thiserror::Error)]
@@ -116,8 +113,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if raft.is_contradicted::<RT>(&self.host, id, generation, &others).await {
             return Err(ResumeError::RolledBack);
         }
-        let limit_bytes = self.host.budget.limit_bytes();
-        if limit_bytes > 0 && others.len() > 1 && keyspace.memory_bytes() > DOUBLED_BYTES_MAX.max(limit_bytes / 4) {
+        // Under a leader of version 0.4, a replica that needs a snapshot would hold its items twice.
+        let (working, bytes) = (self.host.budget.working_memory(), keyspace.memory_bytes());
+        if assignment.level == FeatureLevel::FOURTH && others.len() > 1 && (1..bytes).contains(&working.share) {
             let question = RejoinQuery { partition: id, generation, from: replica, others: &others };
             if question.is_possible(&self.host, Some((raft.applied, keyspace.shape()))).await == Some(false) {
                 reclaim::later(keyspace);

@@ -81,8 +81,8 @@ impl ProtectionStatus {
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         let crowded = self.crowded.iter().map(|(limit, percent)| {
             format!(
-                "protected keys take {percent} % of {limit}, and writes get OOM once they fill it: drain the queues, \
-                 remove finished jobs, or add memory"
+                "protected keys take {percent} % of {limit}, and writes get OOM once they fill it, also those of \
+                 workers: stop the producers while workers can still drain the queues, or raise maxmemory"
             )
         });
         let EvictedQueues { keys, rule } = &self.evicted_queues;

@@ -2,15 +2,17 @@
 
 use super::rank::{EvictionBatch, EvictionCandidates, Rank, first_rank};
 use super::{Maintenance, SLICE_ITEMS};
-use crate::partition::memory::budget::reserve_of;
+use crate::partition::memory::account::{Room, reserve_of};
+use crate::partition::memory::peers::Peer;
 use crate::partition::memory::quota::DatabaseQuota;
+use crate::partition::memory::wait::VictimSearch;
 use crate::partition::{PartitionState, Role};
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::evict::EVICT;
 use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, Victim};
 use smallvec::SmallVec;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most items that one entry evicts. A partition has one such entry in flight, so it evicts this many per round trip,
 /// and writes wait for one such entry at most.
@@ -26,18 +28,17 @@ const ORDER_SLACK_MS: u64 = 100;
 /// The limit that eviction has to restore.
 #[derive(Clone, Copy)]
 pub(crate) enum Shortage<'a> {
-    /// The limit of this node, or of a node with a peer replica.
+    /// The limit of this node.
     Node,
-    /// That of another node which is much fuller than this one, and whether it has a replica of each partition. If
-    /// protected keys fill it, evicting in one order from all partitions would empty the others for nothing.
-    Peer(&'a [bool]),
+    /// That of a node with a follower. Only the partitions that it holds lose keys for it.
+    Peer(&'a Peer),
     /// A database's quota, and the bytes that a command needs in it.
     Database(&'a DatabaseQuota, usize),
 }
 
 impl Shortage<'_> {
     fn concerns(self, index: usize) -> bool {
-        !matches!(self, Self::Peer(helpful) if helpful.get(index) != Some(&true))
+        !matches!(self, Self::Peer(peer) if !peer.holds(PartitionId(index as u16)))
     }
 }
 
@@ -71,22 +72,54 @@ pub(super) struct EvictableCounts {
 }
 
 impl Maintenance {
-    /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
+    /// Evicts from the partitions that this node may evict from, until its reserve is free again and the largest
     /// waiting entry fits.
     pub(crate) fn evict(&self) -> EvictionProgress {
-        self.compress_for(|| self.budget.own_shortfall_bytes());
-        let may_be_crowded = self.protection.lock().is_some() && !self.budget.is_alone();
-        let helpful = may_be_crowded.then(|| self.budget.helpful_partitions((self.env.boot_ns)())).flatten();
-        let short = helpful.as_deref().map_or(Shortage::Node, Shortage::Peer);
-        for policy in self.policies_in_turn() {
-            let progress = self.evict_from_lot(EvictionGroup::Under(policy), policy, short);
-            if progress != EvictionProgress::Nothing {
-                self.budget.found_victims();
-                return progress;
+        self.compress_for(|| self.budget.shortfall_bytes());
+        let progress = self.evict_for(Shortage::Node);
+        self.budget.lacks_victims.store(progress == EvictionProgress::Nothing, Ordering::Relaxed);
+        progress
+    }
+
+    /// Evicts for this node and for those of its followers, the fullest first. Returns true if there is more to do.
+    pub(super) fn evict_for_all(&self) -> bool {
+        let (mut followers, now_ns) = (self.budget.all_limited_followers(), (self.env.boot_ns)());
+        followers.retain(|peer| !(peer.is_compressing(now_ns) && self.budget.is_patient(now_ns)));
+        let nodes = followers.iter().map(|peer| Shortage::Peer(peer)).chain([Shortage::Node]);
+        let mut short: Vec<_> = nodes.map(|it| (self.shortfall_bytes(it, now_ns), it)).filter(|it| it.0 > 0).collect();
+        short.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
+        let mut pending = Vec::<Shortage<'_>>::new();
+        for (_, node) in short {
+            // What is being evicted for a fuller node with the same replicas is enough.
+            let held = || (0..self.partitions.len()).filter(|index| !self.partitions[*index].is_absent());
+            let is_alike = |other: &Shortage<'_>| held().all(|index| other.concerns(index) == node.concerns(index));
+            if pending.iter().any(is_alike) && self.budget.eviction_fence.has_evictions() {
+                continue;
             }
+            let progress = if let Shortage::Node = node { self.evict() } else { self.evict_for(node) };
+            pending.extend((progress == EvictionProgress::Pending).then_some(node));
         }
-        self.budget.found_nothing((self.env.boot_ns)());
-        EvictionProgress::Nothing
+        !pending.is_empty()
+    }
+
+    fn evict_for(&self, short: Shortage<'_>) -> EvictionProgress {
+        self.budget.has_new_items.store(false, Ordering::Relaxed);
+        let mut results =
+            self.policies_in_turn().into_iter().map(|it| self.evict_from_lot(EvictionGroup::Under(it), it, short));
+        results.find(|progress| *progress != EvictionProgress::Nothing).unwrap_or_else(|| {
+            self.note_search(short, |search| &search.none_ns);
+            EvictionProgress::Nothing
+        })
+    }
+
+    /// Records the time of a result of the search for a node's victims.
+    fn note_search(&self, short: Shortage<'_>, result: impl Fn(&VictimSearch) -> &AtomicU64) {
+        let search = match short {
+            Shortage::Node => &self.budget.search,
+            Shortage::Peer(peer) => &peer.search,
+            Shortage::Database(..) => return,
+        };
+        result(search).store((self.env.boot_ns)(), Ordering::Relaxed);
     }
 
     /// The policies that evict, in the order in which they are tried. Databases with an `allkeys` policy go first: they
@@ -120,28 +153,29 @@ impl Maintenance {
         }
     }
 
-    pub(in crate::partition) fn shortfall_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
+    fn room(&self, short: Shortage<'_>, now_ns: u64) -> Room {
         match short {
-            Shortage::Node | Shortage::Peer(_) => self.budget.shortfall_bytes(now_ns),
+            Shortage::Node => self.budget.room().unwrap_or(Room { free: isize::MAX, ..Room::default() }),
+            Shortage::Peer(peer) => peer.room(&self.budget, now_ns),
             Shortage::Database(own, demand) => {
                 let reserve = reserve_of(own.quota.limit_bytes, self.budget.is_alone());
-                own.short_of(if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) })
+                Room { free: own.free_bytes(), reserve, demand, surplus: 0 }
             }
         }
     }
 
+    pub(in crate::partition) fn shortfall_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
+        self.room(short, now_ns).shortfall()
+    }
+
     fn urgent_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
-        match short {
-            Shortage::Node | Shortage::Peer(_) => self.budget.urgent_bytes(now_ns),
-            Shortage::Database(own, _) => own.short_of(reserve_of(own.quota.limit_bytes, self.budget.is_alone()) / 2),
-        }
+        let overdue = if let Shortage::Database(..) = short { 0 } else { self.budget.overdue_bytes(now_ns) };
+        self.room(short, now_ns).urgent(overdue)
     }
 
     /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
     fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
-        if !matches!(short, Shortage::Database(..)) {
-            self.budget.nothing_led_ns.store((self.env.boot_ns)(), Ordering::Relaxed);
-        }
+        self.note_search(short, |search| &search.none_led_ns);
         let mut others = self.partitions.iter().filter(|it| short.concerns(it.id().index())).filter(|partition| {
             // The offloaded work or the transaction will end, and may free memory.
             let Some(mut state) = partition.enter().filter(|state| !state.keyspace.transactions().is_exclusive())
@@ -247,8 +281,8 @@ impl Maintenance {
         weights
     }
 
-    /// Evicts the first items in order across all replicas on this node. Items in partitions that other nodes lead are
-    /// left to their leaders, which learn this node's free memory from acknowledgements. If eviction is urgent, those
+    /// Evicts the first items in order across all replicas on the node that is short. Items in partitions that other
+    /// nodes lead are left to their leaders, which get that node's memory reports, too. If eviction is urgent, those
     /// items are skipped.
     fn evict_in_order(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
         // A proposed eviction frees memory only when it is applied.
@@ -281,6 +315,12 @@ impl Maintenance {
                     survey.elsewhere(first_rank(&mut state, lot, policy));
                 }
             }
+            if let Shortage::Peer(peer) = short
+                && !urgent
+                && policy == self.policy()
+            {
+                survey.elsewhere(peer.oldest_elsewhere(now_ns).map(Rank::Access));
+            }
             let portion = self.portion_of(wanted, short).max(EVICTED_MIN_BYTES);
             let Some(turns) = survey.turns(wanted, portion, ORDER_SLACK_MS) else { return EvictionProgress::Pending };
             if turns.is_empty() {
@@ -304,11 +344,7 @@ impl Maintenance {
     /// it leads. If no more than the reserve is missing, each leader may free all of it: that is little, and done
     /// sooner.
     fn portion_of(&self, bytes: usize, short: Shortage<'_>) -> usize {
-        let reserve = match short {
-            Shortage::Node | Shortage::Peer(_) => self.budget.reserve_bytes(),
-            Shortage::Database(own, _) => reserve_of(own.quota.limit_bytes, self.budget.is_alone()),
-        };
-        if bytes <= reserve {
+        if bytes <= self.room(short, 0).reserve {
             return bytes;
         }
         let (mut led, mut all) = (0, 1);
@@ -380,7 +416,8 @@ impl Maintenance {
         let fence_token = self.budget.eviction_fence.token();
         drop(state);
         let evicted = Evicted { keys: keys.len(), in_flight: bytes };
-        self.propose(index, &EVICT, keys, bytes, next, Some(fence_token));
+        self.budget.evicted_ns.store((self.env.boot_ns)(), Ordering::Relaxed);
+        self.propose(index, &EVICT, keys, next, Some(fence_token));
         evicted
     }
 }

@@ -8,6 +8,7 @@ mod evicted_queues;
 mod eviction;
 mod forecast;
 pub(crate) mod rank;
+mod shedding;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -166,7 +167,7 @@ impl Maintenance {
             Err(error) => tracing::error!(%error, "the new value of maxmemory-protect is not applied"),
         }
         drop(protection);
-        self.keep(self.budget.is_limited((self.env.boot_ns)()));
+        self.keep(self.budget.is_limited());
     }
 
     pub fn protection(&self) -> Option<Arc<ProtectionRules>> {
@@ -183,7 +184,7 @@ impl Maintenance {
         if limit_bytes == 0 {
             self.budget.set_limit_bytes(0);
         }
-        self.keep(limit_bytes != 0 || self.budget.is_limited((self.env.boot_ns)()));
+        self.keep(limit_bytes != 0 || self.budget.is_limited());
         self.budget.set_limit_bytes(limit_bytes);
         self.budget.request_eviction();
     }
@@ -223,7 +224,7 @@ impl Maintenance {
 
     /// Bytes in use that count against the limit.
     pub fn used_bytes(&self) -> usize {
-        self.budget.used_bytes()
+        self.budget.charged_bytes()
     }
 
     /// Decides on a write that may need memory. Evicts from solo partitions at once if necessary. Must be called
@@ -242,7 +243,7 @@ impl Maintenance {
     #[inline]
     fn admit_bytes(&self, bytes: usize) -> Admission {
         LockRecord::assert_none();
-        if self.limit_bytes() == 0 || self.budget.shortfall_bytes((self.env.boot_ns)()) == 0 {
+        if self.budget.shortfall_bytes() == 0 {
             return Admission::Admitted;
         }
         match self.evict() {
@@ -322,7 +323,7 @@ impl Maintenance {
 
     /// Whether there is free memory without eviction. Takes no partition's lock, so the caller may hold one.
     pub fn has_memory(&self) -> bool {
-        self.limit_bytes() == 0 || self.budget.shortfall_bytes((self.env.boot_ns)()) == 0
+        self.budget.shortfall_bytes() == 0
     }
 
     /// Whether a partition has a REAP or EVICT entry in flight, or is left alone for a while since it refused one.
@@ -338,14 +339,12 @@ impl Maintenance {
     }
 
     /// Proposes the internal command `spec` for `keys`, one command per database. The partition counts as busy until
-    /// the outcome is known. `next` is the rank of the item that will be evicted first after them, and
-    /// `bytes` is what an eviction frees.
+    /// the outcome is known. `next` is the rank of the item that will be evicted first after them.
     fn propose(
         &self,
         index: usize,
         spec: &'static CommandSpec,
         mut keys: Vec<(DatabaseNo, Vec<u8>)>,
-        bytes: usize,
         next: Option<Rank>,
         fence_token: Option<Arc<()>>,
     ) {
@@ -384,9 +383,6 @@ impl Maintenance {
                         count(&this.stats.expired_fields);
                     }
                 }
-            }
-            if let Some(last) = (applied && bytes > 0).then(|| this.partitions[index].last_applied()).flatten() {
-                this.partitions[index].peer_memory.note_eviction(last.index, bytes);
             }
             if !applied && !planted(Bug::RefusedIsRetriedAtOnce) {
                 // A leader that is partitioned, or is handing over, refuses at once: without a pause, this would be
@@ -460,6 +456,7 @@ impl Maintenance {
 
     /// Runs one pass of expiry and eviction. Returns true if there is more to do.
     pub fn run_pass(&self) -> bool {
+        shedding::revoke_readers(self);
         let replicas = self.partitions.iter().filter(|partition| !partition.is_absent());
         let mut more = false;
         for mut state in replicas.filter_map(|partition| partition.enter()) {
@@ -471,19 +468,15 @@ impl Maintenance {
         }
         more |= !self.is_paused() && self.remove_expired();
         more |= self.enforce_quotas();
-        let now_ns = (self.env.boot_ns)();
         if self.limit_bytes() > 0 {
             more |= self.shrink();
-            more |= self.admit() == Admission::Wait;
-        } else if self.budget.is_limited(now_ns) {
+        } else if self.budget.is_limited() {
             // This node has no limit, but others do that have replicas of partitions led here. The order is then kept
-            // until the settings change: such a node may be silent for a moment and come back.
+            // until the settings change: this node may lead for such a node again in a moment.
             self.keep(true);
-            if self.budget.shortfall_bytes(now_ns) > 0 {
-                more |= self.evict() == EvictionProgress::Pending;
-            }
         }
-        more || self.budget.is_waited_for(now_ns)
+        let is_pending = self.evict_for_all();
+        more || is_pending || self.budget.is_waited_for((self.env.boot_ns)())
     }
 
     /// Removes a slice of the expired items of every partition. Returns true if more have expired.
@@ -523,7 +516,7 @@ impl Maintenance {
                 more |= !state.keyspace.expired_keys(now, 1).is_empty();
             } else {
                 drop(state);
-                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, 0, None, None);
+                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, None, None);
             }
         }
         more

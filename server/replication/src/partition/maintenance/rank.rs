@@ -1,10 +1,9 @@
 //! The order in which items are evicted, over all partitions with a replica on a node, whether it leads them or not.
 
 use crate::partition::PartitionGuard;
-use larder_base::clock::{Tick, UnixMs, ms_of, tick_of};
+use larder_base::clock::{Tick, UnixMs, tick_of};
 use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy};
 use parking_lot::Mutex;
-use std::time::Duration;
 
 /// An item's place in the order of eviction: the smallest goes first. Only ranks under the same policy are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,9 +40,9 @@ pub(super) fn first_rank(state: &mut PartitionGuard<'_>, lot: EvictionGroup, pol
     rank
 }
 
-/// The idle time of a partition's next victim, in databases without a policy of their own. `None` unless the policy is
-/// LRU.
-pub(crate) fn unused(state: &mut PartitionGuard<'_>, now: Tick) -> Option<Duration> {
+/// The last access of a partition's next victim, in databases without a policy of their own. `None` unless the policy
+/// is LRU.
+pub(crate) fn oldest_access(state: &mut PartitionGuard<'_>) -> Option<Tick> {
     let policy = state.keyspace.policies().common;
     if policy.order() != Some(EvictionOrder::Recency) {
         return None;
@@ -53,7 +52,7 @@ pub(crate) fn unused(state: &mut PartitionGuard<'_>, now: Tick) -> Option<Durati
         last = Some(victim.last_access);
         false
     });
-    last.map(|last| Duration::from_millis(ms_of(now.saturating_sub(last))))
+    last
 }
 
 /// How long an eviction in flight is taken into account when others are chosen, in nanoseconds. A group without a

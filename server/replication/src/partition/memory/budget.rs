@@ -1,54 +1,37 @@
-//! The memory budget: free memory on this node and on the nodes of its peer replicas, less the entries in flight to
-//! them.
+//! The memory budget of a node: its limit, and the counters from which its [`Account`] is made.
 //!
 //! ```text
-//! proposer --asks--> this node: limit - (items + logs + clients) - entries proposed and not applied yet
-//!             |
-//!             +----> partition: the free memory that each peer replica reported with its last acknowledgement
-//!                               - entries proposed just now, which they may not have counted yet
+//! proposer --asks--> this node:     limit - what is charged     - entries proposed and not applied yet
+//!             +----> each follower: its limit for data - its data as measured here - the same entries
 //! ```
-//! An entry that may allocate is proposed only if it fits on the leader's node and on every replica that reported
-//! recently. Otherwise it waits, and evictions (which need no memory) go ahead of it. Eviction keeps a reserve free. An
-//! entry that needs more registers a [`Demand`], which is also reported to the leaders of the other replicas on this
-//! node.
+//! An entry that may allocate is proposed only if it fits on all these nodes. Otherwise it waits, and evictions (which
+//! need no memory) go ahead of it. Eviction keeps a reserve free. An entry that needs more registers a [`Demand`],
+//! which is also reported to the leaders of the other replicas on this node.
 //!
 //! A limit that is set below current usage takes effect gradually: see [`Ceiling`].
 
+use super::account::{Account, Room, WorkingKind, WorkingMemory, reserve_of};
 use super::ceiling::{Ceiling, next_step};
 use super::demand::{Demand, Demands};
-use super::peers::{PeerReport, ReportedMemory};
+use super::fragmentation::Fragmentation;
+use super::peers::Peers;
 use super::quota::DatabaseQuotas;
-use crate::partition::Partition;
+use super::wait::VictimSearch;
 use crate::partition::PartitionTable;
 use crate::partition::maintenance::compression::SHORT_FROM;
 use crate::partition::min_replicas::MinReplicas;
 use larder_keyspace::compression::Compressor;
-use parking_lot::Mutex;
-use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
 /// Approximate overhead of an item, and of a log entry.
 pub(crate) const OVERHEAD_BYTES: usize = 160;
-/// Resident memory may exceed the limit by 1/64 of it before the excess counts as used.
-const SLACK_DIVISOR: usize = 64;
-/// The minimum slack, so that a small node does not evict because of noise.
-const SLACK_BYTES_MIN: usize = 2 * 1024 * 1024;
-/// The excess counts up to 1/4 of the limit: beyond that, more eviction does not help.
-const HELD_MAX_DIVISOR: usize = 4;
-/// The excess that counts changes by at most 1/64 of the limit per measurement, since freed memory returns to the
-/// system only a moment later.
-const HELD_STEP_DIVISOR: usize = 64;
-/// Consecutive measurements that may show an excess before it counts. The allocator returns memory within four.
-const TOO_LARGE_MAX: usize = 6;
-/// An entry that costs more than this contains a large command: small commands never add up to it.
-pub(super) const LONG_COST_BYTES: usize = 256 * 1024;
-/// Incomplete commands and those queued for EXEC cause evictions for at most 1/4 of the limit: a client may be sending
-/// a value larger than the limit, which would never fit. When the command is executed, its full size counts.
-const CLIENTS_MAX_DIVISOR: usize = 4;
-/// Other replicas may take two of these windows to account for a proposed entry.
-const WINDOW_NS: u64 = 25_000_000;
+/// The share of working memory is 1/8 of the limit, and at least this.
+const SHARE_DIVISOR: usize = 8;
+const SHARE_BYTES_MIN: usize = 8 * 1024 * 1024;
+/// Maintenance is woken early once 1/8 of a reserve is missing, so that it need not run for each entry.
+const WAKE_DIVISOR: usize = 8;
 /// How long it holds that there was nothing to evict: two passes of maintenance.
 const EXHAUSTED_NS: u64 = 200_000_000;
 
@@ -61,27 +44,30 @@ pub struct MemoryBudget {
     /// Per-database quotas.
     pub(crate) database_quotas: DatabaseQuotas,
     demands: Arc<Demands>,
-    /// Memory that is neither items nor logs, such as buffers of clients.
+    pub(super) peers: Peers,
+    /// Whether the share of working memory has no minimum.
+    is_scaled_down: AtomicBool,
+    /// Open connections, and what is kept for them, such as scripts and tracked keys.
     overhead_bytes: AtomicUsize,
     clients_bytes: Arc<AtomicUsize>,
-    /// Freed memory that the allocator has not returned to the system, as far as it exceeds the slack.
-    held_bytes: AtomicUsize,
-    /// How many measurements in a row found too much resident memory.
-    too_large: AtomicUsize,
+    messages_bytes: AtomicUsize,
+    interpreters_bytes: AtomicUsize,
+    fragmentation: Fragmentation,
     /// Cost of the entries that this node's leaders have proposed and that are not applied yet.
     in_flight_bytes: AtomicUsize,
-    recent: Mutex<Recent>,
     /// Whether the policy allows evictions.
     evicts: AtomicBool,
-    /// Boot time at which there was last nothing to evict.
-    nothing_ns: AtomicU64,
-    /// Whether no victim was found since.
-    lacks_victims: AtomicBool,
-    /// Boot time at which there was last nothing to evict in the partitions that this node leads.
-    pub(in crate::partition) nothing_led_ns: AtomicU64,
+    /// The searches for victims on this node's own behalf.
+    pub(in crate::partition) search: VictimSearch,
+    /// Whether the last of them found none.
+    pub(in crate::partition) lacks_victims: AtomicBool,
+    /// The boot time at which an eviction was last proposed.
+    pub(in crate::partition) evicted_ns: AtomicU64,
+    /// Whether an entry was applied since the last search for any node.
+    pub(in crate::partition) has_new_items: AtomicBool,
     /// The boot time until which waits for memory are short, since one has just ended in vain.
     pub(super) futile_until_ns: AtomicU64,
-    /// The boot time until which keys are evicted even for followers that lag, since a write has waited too long.
+    /// The boot time until which keys are evicted even for followers that compress, since a write has waited too long.
     pub(super) impatient_until_ns: AtomicU64,
     /// Wakes maintenance to evict.
     eviction_requested: Notify,
@@ -97,30 +83,6 @@ pub struct MemoryBudget {
     /// The followers that writes require.
     pub min_replicas: MinReplicas,
     pub headroom: super::address_space::Headroom,
-}
-
-/// Cost of the entries proposed in this window and the one before.
-#[derive(Debug, Default)]
-struct Recent {
-    window: u64,
-    this: usize,
-    before: usize,
-}
-
-impl Recent {
-    fn turn(&mut self, now_ns: u64) {
-        let window = now_ns / WINDOW_NS;
-        if window != self.window {
-            self.before = if window == self.window + 1 { self.this } else { 0 };
-            (self.this, self.window) = (0, window);
-        }
-    }
-
-    fn forget(&mut self, cost: usize) {
-        let rest = cost.saturating_sub(self.this);
-        self.this = self.this.saturating_sub(cost);
-        self.before = self.before.saturating_sub(rest);
-    }
 }
 
 impl MemoryBudget {
@@ -145,12 +107,7 @@ impl MemoryBudget {
     pub(crate) fn awaits_compression(&self) -> bool {
         self.expects_compression()
             && self.limit_bytes() > 0
-            && self.used_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64
-    }
-
-    /// The bytes that this node lacks for its reserve and the largest waiting entry.
-    pub(in crate::partition) fn own_shortfall_bytes(&self) -> usize {
-        (self.used_bytes() + self.reserve_bytes() + self.demand_bytes()).saturating_sub(self.allowed_bytes())
+            && self.charged_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64
     }
 
     /// Refuses writes while `is_log_full` is set and [no other node](Self::set_logs_alone) could log them.
@@ -176,7 +133,7 @@ impl MemoryBudget {
         let before = self.limit_bytes.swap(bytes, Ordering::Relaxed);
         let is_lowered = bytes != 0 && (before == 0 || bytes < before);
         if is_lowered {
-            let used = if self.may_be_freed() { self.used_bytes() + self.reserve_bytes() } else { 0 };
+            let used = if self.may_be_freed() { self.charged_bytes() + self.reserve_bytes() } else { 0 };
             self.ceiling.set(used);
         }
     }
@@ -187,7 +144,7 @@ impl MemoryBudget {
     }
 
     /// The effective limit: the configured one, or more while a surplus is being evicted.
-    fn allowed_bytes(&self) -> usize {
+    pub(super) fn allowed_bytes(&self) -> usize {
         match self.limit_bytes() {
             0 => usize::MAX,
             limit if self.may_be_freed() => self.ceiling.above(limit),
@@ -195,14 +152,20 @@ impl MemoryBudget {
         }
     }
 
+    /// By how much the effective limit exceeds the configured one.
+    pub(super) fn surplus_bytes(&self) -> usize {
+        let limit = self.limit_bytes();
+        if limit != 0 && self.may_be_freed() { self.ceiling.above(limit) - limit } else { 0 }
+    }
+
     /// Whether `bytes` more may be used.
     pub(crate) fn has(&self, bytes: usize) -> bool {
-        self.used_bytes() + bytes <= self.allowed_bytes()
+        self.charged_bytes() + bytes <= self.allowed_bytes()
     }
 
     /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the limit itself applies.
     pub(in crate::partition) fn lower_ceiling(&self) -> bool {
-        self.ceiling.lower(next_step(self.used_bytes(), self.reserve_bytes()), self.limit_bytes())
+        self.ceiling.lower(next_step(self.charged_bytes(), self.reserve_bytes()), self.limit_bytes())
     }
 
     /// Makes the limit itself apply. Call this when nothing more can be evicted.
@@ -215,61 +178,105 @@ impl MemoryBudget {
         Arc::clone(&self.clients_bytes)
     }
 
-    /// Sets how much memory counts besides items, logs and [`MemoryBudget::clients`].
+    /// Sets the memory of open connections, and of what is kept for them.
     pub fn set_overhead_bytes(&self, bytes: usize) {
         self.overhead_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Records the process's resident memory, less its baseline without items. The excess over limit and slack counts
-    /// as used, so that eviction makes up for fragmentation: after value sizes have changed, pages remain that hold a
-    /// single old value.
-    ///
-    /// Returns true if freed memory should be returned to the system at once. That takes a few measurements, so only a
-    /// lasting excess counts.
+    /// Sets the memory of pub/sub messages that wait to be sent, and of Lua interpreters.
+    pub fn set_client_bytes(&self, messages: usize, interpreters: usize) {
+        self.messages_bytes.store(messages, Ordering::Relaxed);
+        self.interpreters_bytes.store(interpreters, Ordering::Relaxed);
+    }
+
+    /// Gives the share of working memory the proportion of a large node, for a simulation with small limits.
+    pub fn scale_down(&self) {
+        self.is_scaled_down.store(true, Ordering::Relaxed);
+    }
+
+    /// Records the process's resident memory, less its baseline without items. Returns true if freed memory should be
+    /// returned to the system at once.
     pub fn record_resident_bytes(&self, resident: usize) -> bool {
-        // While a surplus is being evicted, the ceiling stands in for the limit.
-        let limit = self.limit_bytes();
-        let allowed = if limit == 0 { 0 } else { self.allowed_bytes() };
-        let held = self.held_bytes.load(Ordering::Relaxed);
-        // Client memory that does not count must not cause evictions here either.
-        let uncounted = self.clients_bytes.load(Ordering::Relaxed).saturating_sub(self.clients_counted());
-        let resident = resident.saturating_sub(uncounted + self.solo_reader_bytes());
-        let slack = (limit / SLACK_DIVISOR).max(SLACK_BYTES_MIN);
-        // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
-        // resident memory follows late and not in proportion. A single bound caused repeated bursts of useless
-        // eviction.
-        let (least, most) = (allowed + slack / 2, allowed + slack);
-        let step = limit / HELD_STEP_DIVISOR;
-        let too_large = if resident > most { self.too_large.load(Ordering::Relaxed) + 1 } else { 0 };
-        self.too_large.store(too_large, Ordering::Relaxed);
-        let held_now = if limit == 0 || !self.may_be_freed() {
-            0
-        } else if too_large > TOO_LARGE_MAX && !self.lacks_victims.load(Ordering::Relaxed) {
-            (held + (resident - most).min(step)).min(limit / HELD_MAX_DIVISOR)
-        } else if too_large > 0 {
-            held
-        } else {
-            held.saturating_sub(least.saturating_sub(resident).min(step))
+        let (account, before) = (self.account(), self.fragmentation.bytes());
+        let uncharged = account.used() - account.charged() + self.working_memory().incoming;
+        let bytes_max = match () {
+            () if !account.evicts => 0,
+            // Nothing could be evicted for more. Or the excess is of working memory, which is counted only roughly.
+            () if self.lacks_victims.load(Ordering::Relaxed) || uncharged > account.share / 2 => before,
+            () => account.share,
         };
-        self.held_bytes.store(held_now, Ordering::Relaxed);
-        if held_now > held {
+        let is_large = self.fragmentation.record(resident.saturating_sub(uncharged), self.allowed_bytes(), bytes_max);
+        if self.fragmentation.bytes() > before {
             self.request_eviction();
         }
-        limit != 0 && resident > least
+        is_large
     }
 
-    /// Bytes that count against the limit.
+    #[inline]
+    pub(super) fn account(&self) -> Account {
+        let (limit, load) = (self.limit_bytes(), |bytes: &AtomicUsize| bytes.load(Ordering::Relaxed));
+        let has_minimum = limit != 0 && !self.is_scaled_down.load(Ordering::Relaxed);
+        let mut account = Account {
+            limit,
+            share: (limit / SHARE_DIVISOR).max(if has_minimum { SHARE_BYTES_MIN } else { 0 }),
+            data: 0,
+            fixed: self.compressor.memory_bytes(),
+            lasting: load(&self.overhead_bytes) + self.fragmentation.bytes(),
+            buffers: load(&self.clients_bytes) + load(&self.messages_bytes),
+            optional: load(&self.interpreters_bytes),
+            is_alone: true,
+            evicts: self.may_be_freed(),
+        };
+        for partition in self.partitions.iter() {
+            let (usual, retained) = partition.footprint.log_parts();
+            account.data += partition.footprint.data_bytes();
+            account.fixed += usual;
+            account.optional += retained + partition.footprint.pre_image_bytes();
+            account.is_alone &= partition.is_alone();
+        }
+        account
+    }
+
+    /// All memory in use, but for snapshots that are arriving.
     pub fn used_bytes(&self) -> usize {
-        let partitions = self.partitions.iter().map(|partition| partition.memory_bytes() + partition.log_bytes());
-        partitions.sum::<usize>()
-            + self.compressor.memory_bytes()
-            + self.overhead_bytes.load(Ordering::Relaxed)
-            + self.clients_counted()
-            + self.held_bytes.load(Ordering::Relaxed)
+        self.account().used()
     }
 
-    fn solo_reader_bytes(&self) -> usize {
-        self.partitions.iter().map(|partition| partition.solo_reader_bytes.load(Ordering::Relaxed)).sum()
+    /// The part of that which counts against the limit.
+    pub fn charged_bytes(&self) -> usize {
+        self.account().charged()
+    }
+
+    pub fn working_memory(&self) -> WorkingMemory {
+        let (account, load) = (self.account(), |bytes: &AtomicUsize| bytes.load(Ordering::Relaxed));
+        let mut working = WorkingMemory { share: account.share, pool: account.pool(), ..WorkingMemory::default() };
+        working.held[WorkingKind::Interpreters as usize] = load(&self.interpreters_bytes);
+        working.held[WorkingKind::Clients as usize] = account.buffers;
+        for footprint in self.partitions.iter().map(|partition| &partition.footprint) {
+            // The claims of a group that has stopped end with its log.
+            let retained = footprint.log_parts().1;
+            working.held[WorkingKind::PreImages as usize] += footprint.pre_image_bytes();
+            working.held[WorkingKind::AbsentLogs as usize] += load(&footprint.absent_bytes).min(retained);
+            working.held[WorkingKind::CatchUpLogs as usize] += load(&footprint.catch_up_bytes).min(retained);
+            working.incoming += load(&footprint.incoming_bytes);
+        }
+        working
+    }
+
+    /// This node's room for data; `None` without a limit.
+    #[inline]
+    pub(crate) fn room(&self) -> Option<Room> {
+        (self.limit_bytes() != 0).then(|| {
+            let (account, allowed) = (self.account(), isize::try_from(self.allowed_bytes()).unwrap_or(isize::MAX));
+            let free = allowed.saturating_sub_unsigned(account.charged());
+            Room { free, reserve: account.reserve(), demand: self.demand_bytes(), surplus: 0 }
+        })
+    }
+
+    /// The bytes that this node lacks for its reserve and the largest waiting entry.
+    #[inline]
+    pub(in crate::partition) fn shortfall_bytes(&self) -> usize {
+        self.room().map_or(0, |room| room.shortfall())
     }
 
     /// Whether a replica that is being loaded, and has `bytes` so far, must compress its values. They may all belong
@@ -278,18 +285,7 @@ impl MemoryBudget {
         let quotas = self.database_quotas.all();
         let limits = quotas.iter().map(|own| own.quota.limit_bytes).chain([self.limit_bytes()]);
         let limit = limits.filter(|bytes| *bytes > 0).min().unwrap_or(0);
-        self.compressor.is_needed_for(self.used_bytes() as u64 + bytes, limit as u64)
-    }
-
-    /// The counted part of large client buffers. If the policy allows eviction, it is capped at a fraction of the
-    /// limit.
-    fn clients_counted(&self) -> usize {
-        let all = self.clients_bytes.load(Ordering::Relaxed);
-        match self.limit_bytes() {
-            0 => all,
-            limit if self.may_be_freed() => all.min(limit / CLIENTS_MAX_DIVISOR),
-            _ => all,
-        }
+        self.compressor.is_needed_for(self.charged_bytes() as u64 + bytes, limit as u64)
     }
 
     /// Whether client buffers alone exceed the limit.
@@ -297,27 +293,30 @@ impl MemoryBudget {
         self.is_beyond_limit(self.clients_bytes.load(Ordering::Relaxed))
     }
 
-    /// Bytes that are neither used nor reserved for entries; `u64::MAX` without a limit. Replicas report this with
-    /// every acknowledgement.
-    pub fn free_bytes(&self) -> u64 {
-        if self.limit_bytes() == 0 {
-            return u64::MAX;
-        }
-        let taken = self.used_bytes() + self.in_flight_bytes.load(Ordering::Relaxed);
-        self.allowed_bytes().saturating_sub(taken) as u64
+    /// Bytes that are neither charged nor reserved for entries; `u64::MAX` without a limit.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.room().map_or(u64::MAX, |room| room.free.saturating_sub_unsigned(self.in_flight_bytes()).max(0) as u64)
     }
 
-    /// Bytes that the largest waiting entry needs; 0 if none waits. Reported together with
-    /// [`MemoryBudget::free_bytes`].
+    /// The memory that is reserved for entries which are not applied yet.
+    pub fn in_flight_bytes(&self) -> usize {
+        self.in_flight_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that the largest entry needs which has waited too long for evictions in order.
+    pub(in crate::partition) fn overdue_bytes(&self, now_ns: u64) -> usize {
+        self.demands.urgent_bytes(now_ns)
+    }
+
+    /// Bytes that the largest waiting entry needs; 0 if none waits.
     pub(crate) fn demand_bytes(&self) -> usize {
         self.demands.most_bytes()
     }
 
-    /// Bytes to keep free below the limit, so that writes need not wait for eviction, and to cover entries that
-    /// replicas have not accounted for yet. If only other nodes have a limit, this node's usage stands in for it.
+    /// Bytes to keep free below the limit. If only other nodes have a limit, this node's usage stands in for it.
     pub fn reserve_bytes(&self) -> usize {
         let limit = match self.limit_bytes() {
-            0 => self.used_bytes(),
+            0 => self.charged_bytes(),
             limit => limit,
         };
         reserve_of(limit, self.is_alone())
@@ -354,99 +353,16 @@ impl MemoryBudget {
         self.eviction_requested.notified().await;
     }
 
-    /// How many bytes must be freed to restore the reserve or to fit the largest waiting entry: on this node, or at
-    /// another replica of a partition that this node leads, whichever lacks more.
-    pub(in crate::partition) fn shortfall_bytes(&self, now_ns: u64) -> usize {
-        if self.is_limited(now_ns) {
-            self.short_of(self.reserve_bytes(), self.demand_bytes(), |replica| replica.demand, now_ns)
-        } else {
-            0
+    /// Requests eviction if a node is noticeably short of room.
+    pub(super) fn request_eviction_for(&self, room: Room) {
+        if room.shortfall() > room.reserve / WAKE_DIVISOR && self.may_be_freed() {
+            self.request_eviction();
         }
-    }
-
-    /// The urgent shortfall: for half the reserve, and for overdue demands. Any leader evicts for it, regardless of the
-    /// order.
-    pub(in crate::partition) fn urgent_bytes(&self, now_ns: u64) -> usize {
-        self.short_of(self.reserve_bytes() / 2, self.demands.urgent_bytes(now_ns), |_| 0, now_ns)
     }
 
     /// Whether this node has a limit, or another node with a replica of a partition that is led here.
-    pub(crate) fn is_limited(&self, now_ns: u64) -> bool {
-        self.limit_bytes() != 0 || self.replicas_free_bytes(now_ns).is_some()
-    }
-
-    fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
-        self.partitions.iter().filter_map(|partition| partition.peer_memory.free_bytes(now_ns)).min()
-    }
-
-    /// The latest report of each other node. That of an idle partition may show a shortfall which evictions have made
-    /// up for already, and would cause more of them until its next heartbeat.
-    fn latest_reports(&self, now_ns: u64) -> SmallVec<[PeerReport; 8]> {
-        let mut latest: SmallVec<[PeerReport; 8]> = SmallVec::new();
-        for partition in self.partitions.iter() {
-            partition.peer_memory.each(now_ns, |report| match latest.iter_mut().find(|it| it.node == report.node) {
-                Some(known) => {
-                    let evicted_bytes = known.evicted_bytes + report.evicted_bytes;
-                    *known = PeerReport { evicted_bytes, ..if known.at_ns < report.at_ns { report } else { *known } };
-                }
-                None => latest.push(report),
-            });
-        }
-        latest
-    }
-
-    /// If this node has plenty of room: for each partition, whether evicting from it helps a node that has not.
-    pub(in crate::partition) fn helpful_partitions(&self, now_ns: u64) -> Option<Vec<bool>> {
-        let plenty = (self.used_bytes() / 8 + 2 * self.demand_bytes()).max(2 * self.reserve_bytes()) as u64;
-        if self.free_bytes() < plenty {
-            return None;
-        }
-        let mut short = self.latest_reports(now_ns);
-        short.retain(|it| it.memory.free < plenty + it.memory.demand as u64);
-        let helps = |partition: &Arc<Partition>| {
-            let mut helps = false;
-            partition.peer_memory.each(now_ns, |report| helps |= short.iter().any(|it| it.node == report.node));
-            helps
-        };
-        Some(self.partitions.iter().map(helps).collect())
-    }
-
-    fn backlog_bytes(&self, now_ns: u64) -> usize {
-        self.partitions.iter().map(|it| it.peer_memory.backlog_bytes(it.log_bytes(), now_ns)).sum()
-    }
-
-    fn is_patient(&self, now_ns: u64) -> bool {
-        now_ns >= self.impatient_until_ns.load(Ordering::Relaxed)
-    }
-
-    /// Whether memory will become free once a follower has caught up.
-    pub(super) fn awaits_followers(&self, now_ns: u64) -> bool {
-        let is_behind = |it: &PeerReport| it.memory.is_compressing || it.evicted_bytes > 0;
-        self.backlog_bytes(now_ns) > 0 || self.latest_reports(now_ns).iter().any(is_behind)
-    }
-
-    fn short_of(&self, reserve: usize, demand: usize, theirs: impl Fn(ReportedMemory) -> usize, now_ns: u64) -> usize {
-        // Small entries are covered by the reserve. For a large one, half of the reserve stays free besides.
-        let wanted = |demand: usize| if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) };
-        let mut short = match self.limit_bytes() {
-            0 => 0,
-            _ => (self.used_bytes() + wanted(demand)).saturating_sub(self.allowed_bytes()),
-        };
-        if short > 0 && self.may_be_freed() {
-            // A victim's memory moves to an open snapshot reader. Evicting for that would empty the cache.
-            short = short.saturating_sub(self.solo_reader_bytes());
-        }
-        let is_patient = self.is_patient(now_ns);
-        if short > 0 && is_patient {
-            short = short.saturating_sub(self.backlog_bytes(now_ns));
-        }
-        for PeerReport { memory, evicted_bytes, .. } in self.latest_reports(now_ns) {
-            if !(memory.is_compressing && is_patient) {
-                let free = memory.free as usize + evicted_bytes;
-                short = short.max(wanted(demand.max(theirs(memory))).saturating_sub(free));
-            }
-        }
-        short
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limit_bytes() != 0 || !self.all_limited_followers().is_empty()
     }
 
     /// The memory that an entry of `bytes` in `commands` may cost each replica: as items and, until compaction, in the
@@ -467,7 +383,7 @@ impl MemoryBudget {
 
     /// Whether entries wait for memory, here or at another replica of a partition that this node leads.
     pub(in crate::partition) fn is_waited_for(&self, now_ns: u64) -> bool {
-        self.demand_bytes() > 0 || self.latest_reports(now_ns).iter().any(|it| it.memory.demand > 0)
+        self.demand_bytes() > 0 || self.all_limited_followers().iter().any(|peer| peer.demand_bytes(now_ns) > 0)
     }
 
     /// Registers an entry that needs `cost` bytes, until the demand is dropped.
@@ -475,74 +391,31 @@ impl MemoryBudget {
         Demand::new(&self.demands, cost, now_ns)
     }
 
-    /// Notes that there was nothing left to evict at boot time `now_ns`.
-    pub(in crate::partition) fn found_nothing(&self, now_ns: u64) {
-        self.nothing_ns.store(now_ns, Ordering::Relaxed);
-        self.lacks_victims.store(true, Ordering::Relaxed);
-    }
-
-    /// Notes that there is something to evict, or may be.
-    pub(in crate::partition) fn found_victims(&self) {
-        self.lacks_victims.store(false, Ordering::Relaxed);
-    }
-
-    /// Whether a search after `since_ns` found no victim in the partitions led here, and no entry is bringing one.
-    pub(super) fn leads_no_victims_since(&self, since_ns: u64) -> bool {
-        self.nothing_led_ns.load(Ordering::Relaxed) > since_ns && self.in_flight_bytes.load(Ordering::Relaxed) == 0
-    }
-
-    /// Whether there was nothing left to evict at some time after `since_ns`.
-    pub(super) fn found_nothing_since(&self, since_ns: u64) -> bool {
-        self.nothing_ns.load(Ordering::Relaxed) > since_ns
+    /// Whether an entry may have brought a victim since the last search, or is bringing one.
+    pub(super) fn may_have_new_items(&self) -> bool {
+        self.has_new_items.load(Ordering::Relaxed) || self.in_flight_bytes() > 0
     }
 
     /// Whether the node is full of items that cannot be evicted, rather than of logs and buffers, which pass.
     pub(crate) fn is_exhausted(&self, now_ns: impl FnOnce() -> u64) -> bool {
         self.lacks_victims.load(Ordering::Relaxed)
-            && self.found_nothing_since(now_ns().saturating_sub(EXHAUSTED_NS))
-            && self.partitions.iter().map(|it| it.memory_bytes()).sum::<usize>() >= self.limit_bytes() / 3 * 2
+            && self.search.none_ns.load(Ordering::Relaxed) > now_ns().saturating_sub(EXHAUSTED_NS)
+            && self.account().data >= self.limit_bytes() / 3 * 2
     }
 
-    /// Reserves memory for an entry of `partition` at boot time `now_ns`, if there is enough here and at the other
-    /// replicas. The caller gives it back when the entry is applied.
-    pub(crate) fn take(&self, partition: &Partition, cost: usize, now_ns: u64) -> bool {
-        if self.free_bytes() < cost as u64 {
-            return false;
-        }
-        if let Some(free) = partition.peer_memory.free_bytes(now_ns) {
-            let mut recent = self.recent.lock();
-            recent.turn(now_ns);
-            if free < (recent.this + recent.before + cost) as u64 {
-                return false;
-            }
-            recent.this += cost;
-        }
-        self.take_anyway(cost);
-        true
-    }
-
-    /// Reserves memory for an entry that is proposed even if it does not fit.
-    pub(crate) fn take_anyway(&self, cost: usize) {
+    /// Reserves memory for an entry, whether it fits or not.
+    pub(crate) fn take(&self, cost: usize) {
         self.in_flight_bytes.fetch_add(cost, Ordering::Relaxed);
     }
 
     /// Gives back the memory reserved for an entry, which is applied here, or never will be.
     pub(crate) fn give_back(&self, cost: usize) {
-        if cost > LONG_COST_BYTES {
-            // The replicas account for it by now. Counting it here as well would make other entries wait needlessly.
-            self.recent.lock().forget(cost);
-        }
         if cost > 0 {
-            self.found_victims();
-            self.nothing_led_ns.store(0, Ordering::Relaxed);
+            self.lacks_victims.store(false, Ordering::Relaxed);
+            self.has_new_items.store(true, Ordering::Relaxed);
         }
         self.in_flight_bytes.fetch_sub(cost, Ordering::Relaxed);
     }
-}
-
-/// The part of a limit that eviction keeps free. It is smaller on a node that `is_alone`.
-pub(in crate::partition) fn reserve_of(limit: usize, is_alone: bool) -> usize {
-    if is_alone { (limit / 256).min(1024 * 1024) } else { (limit / 32).min(8 * 1024 * 1024) }
 }
 
 #[cfg(test)]

@@ -1,107 +1,166 @@
-//! Tests of the memory budget.
+//! Tests of the memory budget of a leader with one follower.
 
 use super::*;
-use crate::partition::Role;
+use crate::partition::memory::compat::FreeMemory;
+use crate::partition::memory::report::{MemoryReport, ReportedReplica};
+use crate::partition::memory::wait::{HOPELESS_NS, MemoryWait, OVERDRAW_NS, PATIENCE_NS, TIMEOUT_NS, Verdict};
+use crate::partition::{Partition, Role};
+use crate::raft::inbox::Inbox;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_keyspace::HashSeed;
 
-fn reported(free: u64, demand: usize) -> ReportedMemory {
-    ReportedMemory { free, demand, applied: 0, is_compressing: false, is_exhausted: false }
+const MIB: usize = 1 << 20;
+const FOLLOWER: NodeNo = NodeNo(2);
+const HOUR_NS: u64 = 3_600_000_000_000;
+
+struct Leader {
+    partition: Arc<Partition>,
+    budget: Arc<MemoryBudget>,
+    wait: Option<MemoryWait>,
+}
+
+impl Leader {
+    /// One with this limit and this much data after the entry 1, in MiB.
+    fn new(limit: usize, data: usize) -> Self {
+        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
+        partition.set_proposals(Some(Arc::new(Inbox::default())));
+        partition.footprint.followers.lock().push(FOLLOWER);
+        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
+        budget.set_evicts(true);
+        budget.set_limit_bytes(limit * MIB);
+        partition.footprint.set(1, data * MIB);
+        Self { partition, budget, wait: None }
+    }
+
+    fn apply(&self, index: u64, data: usize) {
+        self.partition.footprint.set(index, data * MIB);
+    }
+
+    fn free_at_follower(&self, now_ns: u64) -> isize {
+        self.budget.all_limited_followers()[0].room(&self.budget, now_ns).free / MIB as isize
+    }
+
+    fn judge(&mut self, bytes: usize, now_ns: u64) -> Verdict {
+        self.budget.judge(&self.partition, bytes, 1, &mut self.wait, now_ns)
+    }
+
+    fn goes(&mut self, bytes: usize, now_ns: u64) -> bool {
+        self.judge(bytes, now_ns) == Verdict::Goes(self.budget.cost(bytes, 1))
+    }
+}
+
+/// The report of a node with room for 100 MiB, whose replica has `data` MiB after the entry `index`.
+fn report(index: u64, data: usize) -> MemoryReport {
+    let replicas = vec![ReportedReplica { partition: PartitionId(0), index, bytes: data * MIB, oldest: 0 }];
+    MemoryReport { data_limit: Some(100 * MIB), reserve: MIB, replicas, ..MemoryReport::default() }
 }
 
 #[test]
-fn a_follower_that_lags_causes_no_further_evictions() {
-    const MIB: usize = 1 << 20;
-    let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-    let (budget, peers) = (MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)])), &partition.peer_memory);
-    budget.set_evicts(true);
-    budget.set_limit_bytes(100 * MIB);
-    let reserve = budget.reserve_bytes();
-    let report = |applied, is_compressing| {
-        peers.note_report(NodeNo(2), ReportedMemory { applied, is_compressing, ..reported(0, 0) }, 0);
+fn a_follower_has_the_room_that_it_will_have_after_catching_up() {
+    let leader = Leader::new(0, 100);
+    leader.budget.note_report(FOLLOWER, report(1, 100), 0);
+    assert_eq!(leader.free_at_follower(0), 0);
+    for index in 2..200 {
+        leader.apply(index, 90);
+        leader.budget.note_report(FOLLOWER, report(1, 100), 0);
+        assert_eq!(leader.free_at_follower(0), 10, "its stale items do not count");
+    }
+    leader.budget.note_report(FOLLOWER, report(0, 0), 0);
+    assert_eq!(leader.free_at_follower(0), 10, "nor does it count that it has discarded them");
+    leader.apply(200, 105);
+    assert_eq!(leader.free_at_follower(HOUR_NS), -5, "its limit holds while it is absent");
+    leader.partition.footprint.followers.lock().clear();
+    assert!(!leader.budget.is_limited(), "but not once it has no replica");
+}
+
+#[test]
+fn a_lowered_limit_evicts_only_while_its_node_reports_the_progress() {
+    let leader = Leader::new(0, 99);
+    leader.budget.note_report(FOLLOWER, MemoryReport { surplus: 50 * MIB, ..report(1, 99) }, 0);
+    let follower = &leader.budget.all_limited_followers()[0];
+    assert_eq!([0, HOUR_NS].map(|now_ns| follower.room(&leader.budget, now_ns).shortfall()), [50 * MIB, 0]);
+}
+
+#[test]
+fn replicas_may_differ_in_size() {
+    let leader = Leader::new(0, 200);
+    leader.apply(1000, 300);
+    leader.budget.note_report(FOLLOWER, report(7, 80), 0);
+    assert_eq!(leader.free_at_follower(0), 20, "it compresses, and is too far behind to compare");
+    leader.apply(1001, 50);
+    leader.apply(1002, 55);
+    let mut larger = report(1001, 60);
+    larger.replicas.push(ReportedReplica { partition: PartitionId(9), index: 1, bytes: 30 * MIB, oldest: 5 });
+    leader.budget.note_report(FOLLOWER, larger, 0);
+    assert_eq!(leader.free_at_follower(0), 5, "it has an index, and another partition");
+    let follower = &leader.budget.all_limited_followers()[0];
+    assert_eq!([0, HOUR_NS].map(|now_ns| follower.oldest_elsewhere(now_ns)), [Some(5), None]);
+}
+
+#[test]
+fn a_follower_of_the_last_release_counts_only_while_it_is_current() {
+    let leader = Leader::new(0, 100);
+    let translate = |applied| {
+        let (free, is_compressing, is_exhausted) = (3 * MIB as u64, false, false);
+        FreeMemory { free, demand: 0, applied, is_compressing, is_exhausted }.into_report(
+            &leader.budget,
+            FOLLOWER,
+            PartitionId(0),
+        )
     };
-    report(5, false);
-    assert_eq!((budget.shortfall_bytes(0), budget.awaits_followers(0)), (reserve, false));
-    (6..206).for_each(|index| peers.note_eviction(index, 100));
-    report(5, false);
-    assert_eq!((budget.shortfall_bytes(0), budget.awaits_followers(0)), (reserve - 20_000, true));
-    report(15, false);
-    assert_eq!(budget.shortfall_bytes(0), reserve - 19_000);
-    report(205, true);
-    assert_eq!((budget.shortfall_bytes(0), budget.awaits_followers(0)), (0, true));
-    budget.impatient_until_ns.store(1, Ordering::Relaxed);
-    assert_eq!(budget.shortfall_bytes(0), reserve);
-
-    // The follower has memory, but the log is retained for it.
-    peers.note_report(NodeNo(2), reported(1 << 30, 0), 1);
-    partition.log_account().store(10 * MIB, Ordering::Relaxed);
-    budget.set_overhead_bytes(100 * MIB - budget.used_bytes());
-    assert_eq!(budget.shortfall_bytes(1), reserve);
-    peers.note_backlog(MIB, 1);
-    assert_eq!((budget.shortfall_bytes(1), budget.awaits_followers(1)), (0, true));
-    assert_eq!(budget.shortfall_bytes(1_000_000_000), reserve, "it no longer responds");
+    leader.apply(2, 98);
+    leader.budget.note_report(FOLLOWER, translate(1).unwrap(), 0);
+    assert_eq!(leader.free_at_follower(0), 5);
+    assert_eq!(leader.budget.reported_index(FOLLOWER, PartitionId(0), 0), None, "it has not said that it has items");
+    (3..100).for_each(|index| leader.apply(index, 98));
+    assert_eq!(translate(1), None);
 }
 
 #[test]
-fn entries_in_flight_count_against_the_smallest_budget() {
-    let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-    let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
-    assert!(budget.take(&partition, usize::MAX / 4, 0), "no limit");
-    budget.give_back(usize::MAX / 4);
-    budget.set_limit_bytes(budget.used_bytes() + 1000);
-    assert!(budget.take(&partition, 600, 0));
-    assert!(!budget.take(&partition, 600, 0));
-    budget.give_back(600);
-    assert!(budget.take(&partition, 600, 0));
-    budget.give_back(600);
-    // Another replica has less, and counts what it is sent only later.
-    partition.peer_memory.note_report(NodeNo(2), reported(900, 0), WINDOW_NS);
-    partition.peer_memory.note_report(NodeNo(3), reported(300, 0), WINDOW_NS);
-    assert!(!budget.take(&partition, 301, WINDOW_NS));
-    assert!(budget.take(&partition, 200, WINDOW_NS));
-    budget.give_back(200);
-    assert!(!budget.take(&partition, 200, 2 * WINDOW_NS));
-    assert!(budget.take(&partition, 200, 3 * WINDOW_NS));
-    // An unresponsive replica blocks no writes.
-    assert!(budget.take(&partition, 500, 1_000 * WINDOW_NS));
+fn working_memory_is_not_reported() {
+    let leader = Leader::new(100, 90);
+    let limit = |now_ns| leader.budget.report_to(FOLLOWER, now_ns).map(|report| report.data_limit);
+    assert_eq!([limit(0), limit(1)], [Some(Some(100 * MIB)), None]);
+    leader.budget.clients().store(500 * MIB, Ordering::Relaxed);
+    leader.budget.set_client_bytes(500 * MIB, 500 * MIB);
+    leader.partition.footprint.log_bytes.store(500 * MIB, Ordering::Relaxed);
+    (0..100).for_each(|_| assert!(!leader.budget.record_resident_bytes(2090 * MIB)));
+    assert_eq!((limit(HOUR_NS), leader.budget.shortfall_bytes()), (Some(Some(100 * MIB)), 0));
+    assert!(leader.budget.is_full_of_clients());
 }
 
 #[test]
-fn an_outdated_report_causes_no_eviction() {
-    let [idle, busy] = [0, 1].map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Leader)));
-    let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&idle), Arc::clone(&busy)]));
-    budget.set_limit_bytes(1 << 30);
-    idle.peer_memory.note_report(NodeNo(2), reported(0, 0), 1);
-    assert_eq!(budget.shortfall_bytes(1), budget.reserve_bytes());
-    busy.peer_memory.note_report(NodeNo(2), reported(1 << 29, 0), 2);
-    assert_eq!(budget.shortfall_bytes(2), 0);
+fn entries_in_flight_count_on_every_node() {
+    for limit in [100, 0] {
+        let mut leader = Leader::new(limit, 95);
+        leader.budget.note_report(FOLLOWER, report(1, if limit == 0 { 95 } else { 0 }), 0);
+        assert!(leader.goes(2 * MIB, 1));
+        assert_eq!(leader.judge(2 * MIB, 1), Verdict::Waits);
+        leader.budget.give_back(leader.budget.cost(2 * MIB, 1));
+        assert!(leader.goes(2 * MIB, 1));
+    }
 }
 
 #[test]
 fn a_lowered_limit_holds_once_the_surplus_has_left() {
-    let budget = MemoryBudget::new(&PartitionTable::new([]));
-    let limit = 256 << 20;
-    budget.set_overhead_bytes(2 * limit);
-    budget.set_evicts(true);
+    let Leader { partition, budget, .. } = Leader::new(0, 512);
+    let limit = 256 * MIB;
     budget.set_limit_bytes(limit);
     let reserve = budget.reserve_bytes();
     assert!(budget.has(reserve) && !budget.has(reserve + 1), "writes go on");
-    assert_eq!(budget.shortfall_bytes(0), 0);
+    assert_eq!(budget.shortfall_bytes(), 0);
     for used in (0..=2 * limit).rev().step_by(reserve / 4) {
-        budget.set_overhead_bytes(used);
+        partition.footprint.set(1, used);
         let is_above = budget.lower_ceiling();
         assert_eq!(is_above, used + reserve - reserve / 4 > limit, "{used}");
-        assert_eq!(
-            budget.shortfall_bytes(0),
-            if is_above { reserve / 4 } else { (used + reserve).saturating_sub(limit) }
-        );
+        assert_eq!(budget.shortfall_bytes(), if is_above { reserve / 4 } else { used + reserve - limit });
         assert!(budget.free_bytes() >= (reserve / 4 * 3) as u64);
         if !is_above {
             break;
         }
     }
     // The same limit again changes nothing, and without eviction it holds at once.
-    budget.set_overhead_bytes(2 * limit);
+    partition.footprint.set(1, 2 * limit);
     budget.set_limit_bytes(limit);
     assert_eq!(budget.free_bytes(), 0);
     budget.set_evicts(false);
@@ -110,65 +169,66 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
 }
 
 #[test]
-fn a_waiting_entry_needs_memory_on_all_replicas() {
-    const KIB: usize = 1024;
-    let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-    let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
-    budget.set_overhead_bytes(100 * KIB * KIB);
-    budget.set_limit_bytes(budget.used_bytes() + 10 * KIB * KIB);
-    let reserve = budget.reserve_bytes();
-    assert!(reserve < KIB * KIB);
-    assert_eq!(budget.shortfall_bytes(0), 0);
-    let demand = budget.demand(20 * KIB * KIB, 0);
-    assert_eq!(budget.shortfall_bytes(0), 10 * KIB * KIB + reserve / 2);
-    assert_eq!(budget.urgent_bytes(0), 0, "others may have older items");
-    assert_eq!(budget.urgent_bytes(u64::MAX), 10 * KIB * KIB + reserve / 4);
-    drop(demand);
-    // At another node an entry waits for more memory than is free there.
-    partition.peer_memory.note_report(NodeNo(2), reported(3 * KIB as u64 * KIB as u64, 5 * KIB * KIB), 0);
-    assert_eq!(budget.shortfall_bytes(0), 2 * KIB * KIB + reserve / 2);
-    assert_eq!(budget.urgent_bytes(0), 0);
+fn an_entry_waits_while_eviction_makes_progress() {
+    let mut leader = Leader::new(100, 120);
+    for step in 1..20 {
+        // Each time it has almost waited too long.
+        leader.apply(1, 120 - 2 * step);
+        assert_eq!(leader.judge(10 * MIB, step as u64 * (TIMEOUT_NS - 1)), Verdict::Waits);
+    }
+    leader.apply(1, 79);
+    assert!(leader.goes(10 * MIB, HOUR_NS));
+    assert_eq!(leader.budget.free_bytes() as usize, 21 * MIB - leader.budget.cost(10 * MIB, 1));
+    assert!(leader.wait.is_none() && leader.budget.demand_bytes() == 0);
 }
 
 #[test]
-fn client_buffers_evict_a_fraction_at_most() {
-    let budget = MemoryBudget::new(&PartitionTable::new([]));
-    let limit = 64 << 20;
-    budget.set_limit_bytes(limit);
-    budget.clients().store(2 * limit, Ordering::Relaxed);
-    assert_eq!(budget.used_bytes(), 2 * limit, "nothing can be evicted for it");
-    budget.set_evicts(true);
-    assert_eq!(budget.used_bytes(), limit / CLIENTS_MAX_DIVISOR);
-    assert!(budget.is_full_of_clients());
-    budget.record_resident_bytes(limit / 4 * 3 + 2 * limit);
-    assert_eq!(budget.used_bytes(), limit / CLIENTS_MAX_DIVISOR, "nor is it held");
-    budget.clients().store(1000, Ordering::Relaxed);
-    assert_eq!(budget.used_bytes(), 1000);
-    assert!(!budget.is_full_of_clients());
+fn an_entry_is_not_refused_while_keys_are_being_evicted() {
+    let mut leader = Leader::new(100, 100);
+    let _in_flight = leader.budget.eviction_fence.token();
+    assert_eq!([1, OVERDRAW_NS].map(|now_ns| leader.judge(MIB, now_ns)), [Verdict::Waits; 2]);
+    assert!(leader.goes(MIB, 1 + OVERDRAW_NS));
 }
 
 #[test]
-fn what_the_allocator_holds_counts_until_it_is_given_back() {
-    let budget = MemoryBudget::new(&PartitionTable::new([]));
-    let limit = 256 << 20;
-    budget.set_limit_bytes(limit);
-    budget.record_resident_bytes(2 * limit);
-    assert_eq!(budget.used_bytes(), 0, "nothing may be evicted");
-    budget.set_evicts(true);
-    budget.record_resident_bytes(limit + limit / SLACK_DIVISOR);
-    assert_eq!(budget.used_bytes(), 0, "that much is allowed");
-    (0..TOO_LARGE_MAX).for_each(|_| assert!(budget.record_resident_bytes(2 * limit)));
-    assert_eq!(budget.used_bytes(), 0, "it may be given back in a moment");
-    budget.record_resident_bytes(2 * limit);
-    assert_eq!(budget.used_bytes(), limit / HELD_STEP_DIVISOR);
-    (0..100).for_each(|_| assert!(budget.record_resident_bytes(2 * limit)));
-    assert_eq!(budget.used_bytes(), limit / HELD_MAX_DIVISOR);
-    (0..100).for_each(|_| assert!(!budget.record_resident_bytes(limit + limit / SLACK_DIVISOR / 2)));
-    assert_eq!(
-        budget.used_bytes(),
-        limit / HELD_MAX_DIVISOR,
-        "nothing changes between half of what is allowed and all"
-    );
-    (0..100).for_each(|_| assert!(!budget.record_resident_bytes(limit)));
-    assert_eq!(budget.used_bytes(), 0);
+fn an_entry_waits_for_the_compression_of_a_follower_before_keys_are_evicted() {
+    let mut leader = Leader::new(0, 100);
+    let judge = |now_ns| {
+        leader.budget.note_report(FOLLOWER, MemoryReport { is_compressing: true, ..report(1, 100) }, now_ns);
+        (leader.judge(MIB, now_ns), leader.budget.is_patient(now_ns))
+    };
+    assert_eq!([1, PATIENCE_NS, PATIENCE_NS + 1].map(judge), [true, true, false].map(|it| (Verdict::Waits, it)));
+}
+
+#[test]
+fn a_small_entry_does_not_wait_for_an_exhausted_replica() {
+    for (is_exhausted, verdict) in [(false, Verdict::Waits), (true, Verdict::Refused)] {
+        let mut leader = Leader::new(0, 100);
+        leader.budget.note_report(FOLLOWER, MemoryReport { is_exhausted, ..report(1, 100) }, 0);
+        assert_eq!(leader.judge(100, 1), Verdict::Waits, "its report may be older than a victim");
+        leader.budget.all_limited_followers()[0].search.none_led_ns.store(3, Ordering::Relaxed);
+        assert_eq!(leader.judge(100, 4), verdict);
+    }
+}
+
+#[test]
+fn an_entry_is_refused_if_nothing_can_be_evicted() {
+    let mut leader = Leader::new(100, 100);
+    assert_eq!(leader.judge(101 * MIB, 0), Verdict::Refused, "at once");
+    assert_eq!(leader.judge(MIB, 1), Verdict::Waits);
+    leader.budget.search.none_ns.store(1, Ordering::Relaxed);
+    assert_eq!(leader.judge(MIB, 1 + HOPELESS_NS), Verdict::Waits, "that was seen before it came");
+    leader.budget.search.none_ns.store(2, Ordering::Relaxed);
+    assert_eq!(leader.judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be compacted");
+    assert_eq!(leader.judge(MIB, 1 + HOPELESS_NS), Verdict::Refused);
+    // No other leader evicts, so the next wait is short.
+    let times = [0, HOPELESS_NS, TIMEOUT_NS, TIMEOUT_NS, TIMEOUT_NS + HOPELESS_NS];
+    let refused = times.map(|after_ns| leader.judge(MIB, HOUR_NS + after_ns) == Verdict::Refused);
+    assert_eq!(refused, [false, false, true, false, true]);
+    // The item fits; the log will be compacted.
+    leader.apply(1, 39);
+    assert_eq!(leader.judge(60 * MIB, 2 * HOUR_NS), Verdict::Waits);
+    assert!(leader.goes(60 * MIB, 2 * HOUR_NS + TIMEOUT_NS));
+    leader.budget.set_evicts(false);
+    assert_eq!(leader.judge(MIB, 3 * HOUR_NS), Verdict::Refused);
 }

@@ -17,7 +17,7 @@ impl EvictionFence {
         token
     }
 
-    pub(super) fn has_evictions(&self) -> bool {
+    pub(in crate::partition) fn has_evictions(&self) -> bool {
         self.0.lock().iter().any(|token| token.strong_count() > 0)
     }
 

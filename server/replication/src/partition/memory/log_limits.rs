@@ -1,6 +1,9 @@
 //! How large Raft logs and their entries may grow, given the memory budget.
 
+use super::account::WorkingKind;
 use super::budget::MemoryBudget;
+use crate::partition::Partition;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The compaction threshold of a group's log, however large the partition is.
 const LOG_BYTES_MAX: usize = 5 * 1024 * 1024;
@@ -19,10 +22,8 @@ const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 const ENTRY_BYTES_MIN: usize = 64 * 1024;
 /// With a memory limit, an entry is full at 1/8 of the reserve.
 const ENTRY_RESERVE_DIVISOR: usize = 8;
-/// How much log is retained for replicas that still need it: normally the second size. With a memory limit, it is 1/8
-/// of the limit, between the first size and the second: a stalled replica must not push out cached items. Without a
-/// limit, it is a quarter of the partition, between the second size and the third.
-const LOG_BYTES_FOR_REPLICAS_MIN: usize = 16 * 1024 * 1024;
+/// Without a memory limit, a quarter of a partition's size is retained for other replicas: for those that are catching
+/// up at least the first size, and for all at most the second.
 const LOG_BYTES_FOR_REPLICAS: usize = 256 * 1024 * 1024;
 const LOG_BYTES_FOR_REPLICAS_MAX: usize = 1024 * 1024 * 1024;
 
@@ -36,26 +37,27 @@ impl MemoryBudget {
         }
     }
 
-    /// The size past which a group's log is compacted even if another replica needs it.
-    pub(crate) fn log_bytes_for_replicas_max(&self, partition_bytes: usize) -> usize {
-        match self.limit_bytes() {
-            0 => (partition_bytes / 4).clamp(LOG_BYTES_FOR_REPLICAS, LOG_BYTES_FOR_REPLICAS_MAX),
-            limit => (limit / 8).clamp(LOG_BYTES_FOR_REPLICAS_MIN, LOG_BYTES_FOR_REPLICAS),
-        }
+    /// How much of a partition's log may be retained beyond its threshold for replicas that are catching up.
+    pub(crate) fn catch_up_bytes_max(&self, partition: &Partition) -> usize {
+        let worthwhile = (partition.memory_bytes() / 4).clamp(LOG_BYTES_FOR_REPLICAS, LOG_BYTES_FOR_REPLICAS_MAX);
+        self.left_for(WorkingKind::CatchUpLogs, partition.footprint.catch_up_bytes.load(Relaxed)).unwrap_or(worthwhile)
     }
 
-    /// How much extra log is retained for a node that may be restarting: only while that saves a large snapshot and
-    /// evicts no items.
-    pub(crate) fn log_bytes_for_absent_max(&self, partition_bytes: usize) -> usize {
-        match self.free_bytes() > 2 * self.reserve_bytes() as u64 {
-            true => (partition_bytes / 4).min(self.log_bytes_for_replicas_max(partition_bytes)),
-            false => 0,
-        }
+    /// How much more may be retained for absent replicas.
+    pub(crate) fn absent_bytes_max(&self, partition: &Partition) -> usize {
+        let worthwhile = (partition.memory_bytes() / 4).min(LOG_BYTES_FOR_REPLICAS_MAX);
+        self.left_for(WorkingKind::AbsentLogs, partition.footprint.absent_bytes.load(Relaxed)).unwrap_or(worthwhile)
+    }
+
+    /// What the other partitions leave of an allowance to one that holds `own_bytes` of it.
+    fn left_for(&self, kind: WorkingKind, own_bytes: usize) -> Option<usize> {
+        let working = self.working_memory();
+        Some(working.allowance(kind)?.saturating_sub(working.held(kind).saturating_sub(own_bytes)))
     }
 
     /// The size at which a log entry takes no more commands: small enough that each entry soon fits the budget.
-    pub(crate) fn entry_bytes_max(&self, now_ns: u64) -> usize {
-        match self.is_limited(now_ns) {
+    pub(crate) fn entry_bytes_max(&self) -> usize {
+        match self.is_limited() {
             true => (self.reserve_bytes() / ENTRY_RESERVE_DIVISOR).clamp(ENTRY_BYTES_MIN, ENTRY_BYTES_MAX),
             false => ENTRY_BYTES_MAX,
         }
@@ -65,28 +67,32 @@ impl MemoryBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition::{Partition, Role};
+    use crate::partition::Role;
     use larder_base::ids::PartitionId;
     use larder_keyspace::HashSeed;
     use std::sync::Arc;
 
     #[test]
-    fn a_replica_that_stalls_takes_a_small_part_of_a_limit() {
-        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([]));
-        assert_eq!([0, 2 << 30, 1 << 40].map(|bytes| budget.log_bytes_for_replicas_max(bytes) >> 20), [256, 512, 1024]);
-        for (limit_mib, mib) in [(1, 16), (800, 100), (100_000, 256)] {
-            budget.set_limit_bytes(limit_mib << 20);
-            assert_eq!(budget.log_bytes_for_replicas_max(1 << 40) >> 20, mib, "{limit_mib} MiB");
-        }
+    fn the_logs_of_a_full_node_compete_for_its_share() {
+        let [one, other] = [0, 1].map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Solo)));
+        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([Arc::clone(&one), Arc::clone(&other)]));
+        let mib = |it| [budget.catch_up_bytes_max(it) >> 20, budget.absent_bytes_max(it) >> 20];
+        one.footprint.set(1, 800 << 20);
+        assert_eq!(mib(&one), [256, 200]);
+        budget.set_limit_bytes(800 << 20);
+        assert_eq!(mib(&one), [100, 75]);
+        other.footprint.log_bytes.store(50 << 20, Relaxed);
+        other.footprint.absent_bytes.store(50 << 20, Relaxed);
+        assert_eq!([mib(&one), mib(&other)], [[100, 25], [100, 75]]);
     }
 
     #[test]
     fn an_entry_is_small_beside_the_reserve() {
         let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([]));
-        assert_eq!(budget.entry_bytes_max(0), ENTRY_BYTES_MAX);
+        assert_eq!(budget.entry_bytes_max(), ENTRY_BYTES_MAX);
         for (limit_mib, kib) in [(1, 64), (1024, 128), (100_000, 128)] {
             budget.set_limit_bytes(limit_mib << 20);
-            assert_eq!(budget.entry_bytes_max(0), kib << 10, "{limit_mib} MiB");
+            assert_eq!(budget.entry_bytes_max(), kib << 10, "{limit_mib} MiB");
         }
     }
 

@@ -1,13 +1,18 @@
 //! Memory accounting for a node's partitions: limits, quotas, and entries that wait for memory.
 
+pub(crate) mod account;
 pub mod address_space;
 pub(crate) mod budget;
 pub(crate) mod ceiling;
+pub(crate) mod compat;
 pub(crate) mod demand;
 mod eviction_fence;
+pub(crate) mod footprint;
+mod fragmentation;
 mod log_limits;
 pub(crate) mod peers;
 pub(crate) mod quota;
+pub(crate) mod report;
 pub(crate) mod wait;
 
 impl super::PartitionState {

@@ -1,121 +1,224 @@
-//! What a leader knows of the memory of its partition's other replicas.
+//! The room for data on the nodes of other replicas.
 //!
-//! A follower that is short of CPU reports little free memory for a long time: it has evictions to apply, or values to
-//! compress. More evictions would not help it, so writers wait for it instead.
+//! A peer's limit is remembered, also while it is absent. Its data is measured here, wherever this node has a replica
+//! of the same partition: so evictions and writes count at once, however far the peer lags. Replicas differ in size,
+//! since each node compresses and indexes by itself. That *bias* is taken from sizes at the same log index.
 
-use larder_base::ids::NodeNo;
-use parking_lot::Mutex;
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use super::account::Room;
+use super::budget::MemoryBudget;
+use super::footprint::{Footprint, NO_ITEMS};
+use super::report::{MemoryReport, ReportedReplica};
+use super::wait::VictimSearch;
+use crate::partition::{Partition, PartitionTable};
+use larder_base::clock::Tick;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::planted::{Bug, planted};
+use parking_lot::{Mutex, RwLock};
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// How long a replica's report is valid: ten heartbeats. An unresponsive replica thus blocks no writes.
-const REPORT_VALID_NS: u64 = 1_000_000_000;
-/// How long the log counts as a backlog after that was last seen.
-const BACKLOG_VALID_NS: u64 = 300_000_000;
-/// More evictions that a replica has not applied are added to the last.
-const EVICTIONS_MAX: usize = 64;
-
-/// The memory of a peer replica's node, as reported with its last acknowledgement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReportedMemory {
-    /// Free bytes; `u64::MAX` without a limit.
-    pub free: u64,
-    /// Bytes needed by the largest entry that waits for memory there.
-    pub demand: usize,
-    /// The index of the replica's last applied entry; `u64::MAX` if it does not say.
-    pub applied: u64,
-    /// Whether compression is about to free memory there.
-    pub is_compressing: bool,
-    /// Whether that node is full, and has nothing to evict.
-    pub is_exhausted: bool,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PeerReport {
-    pub node: NodeNo,
-    pub memory: ReportedMemory,
-    /// The boot time of its arrival.
-    pub at_ns: u64,
-    /// The bytes of evictions that the replica had not applied yet.
-    pub evicted_bytes: usize,
-}
-
-/// The log index and the bytes of each eviction that a replica has not applied.
-type Evictions = VecDeque<(u64, usize)>;
+/// How long a report says what its node is doing: ten heartbeats.
+const FRESH_NS: u64 = 1_000_000_000;
+/// The pause between two reports to one node, unless the demand changes.
+const REPORT_PERIOD_NS: u64 = 10_000_000;
 
 #[derive(Default)]
-pub(crate) struct PeerMemory {
-    reports: Mutex<Vec<(PeerReport, Evictions)>>,
-    /// Whether there are any, which saves taking the lock.
-    has_reports: AtomicBool,
-    /// The size past which the log is a backlog, and the boot time until which that holds.
-    backlog_from: AtomicUsize,
-    backlog_until_ns: AtomicU64,
+pub(super) struct Peers {
+    all: RwLock<BTreeMap<NodeNo, Arc<Peer>>>,
+    /// Whether any has a limit, which saves taking the lock.
+    has_limits: AtomicBool,
+    /// The boot time and the demand of the last report to each node.
+    told: Mutex<BTreeMap<NodeNo, (u64, usize)>>,
 }
 
-impl PeerMemory {
-    pub(crate) fn note_report(&self, node: NodeNo, memory: ReportedMemory, now_ns: u64) {
-        let mut all = self.reports.lock();
-        match all.iter_mut().find(|(report, _)| report.node == node) {
-            Some((report, evictions)) => {
-                (report.memory, report.at_ns) = (memory, now_ns);
-                while let Some((_, bytes)) = evictions.pop_front_if(|(index, _)| *index <= memory.applied) {
-                    report.evicted_bytes -= bytes;
-                }
+/// Another node, as of its last report.
+pub(crate) struct Peer {
+    report: MemoryReport,
+    at_ns: u64,
+    /// Its replicas that have had items, in the order of their partitions.
+    sizes: Vec<PeerSize>,
+    pub(in crate::partition) search: Arc<VictimSearch>,
+}
+
+#[derive(Clone, Copy)]
+struct PeerSize {
+    partition: PartitionId,
+    bytes: usize,
+    /// By how much it exceeds the replica on this node; `None` if there was none.
+    bias: Option<isize>,
+}
+
+impl PeerSize {
+    fn new(theirs: &ReportedReplica, own: Option<&Footprint>, before: Option<Self>) -> Option<Self> {
+        let ReportedReplica { partition, index, bytes, .. } = *theirs;
+        if index == NO_ITEMS {
+            return before;
+        }
+        let beyond = |own_bytes: usize| bytes as isize - own_bytes as isize;
+        let bias = own.filter(|own| own.has_items()).map(|own| {
+            let is_ahead = own.settled_index().is_some_and(|own| own < index);
+            let known = own.data_bytes_at(index).map(beyond).or(before.filter(|_| !is_ahead).and_then(|it| it.bias));
+            // In doubt the smaller size counts: too large a one would evict keys for nothing.
+            known.unwrap_or(beyond(own.data_bytes()).min(0))
+        });
+        Some(Self { partition, bytes, bias })
+    }
+
+    /// The size that the replica has once it has caught up.
+    fn estimate(&self, own: Option<&Footprint>) -> isize {
+        match (own.filter(|own| own.has_items()), self.bias) {
+            _ if planted(Bug::StaleItemsCount) => self.bytes as isize,
+            (Some(own), Some(bias)) => own.data_bytes() as isize + bias,
+            (Some(own), None) => own.data_bytes().min(self.bytes) as isize,
+            // Its keys may have moved to a partition that is measured here.
+            (None, Some(_)) => 0,
+            (None, None) => self.bytes as isize,
+        }
+    }
+}
+
+fn footprint_of(partitions: &PartitionTable, id: PartitionId) -> Option<&Footprint> {
+    partitions.get(id.index()).map(|partition| &*partition.footprint)
+}
+
+impl Peer {
+    fn fresh(&self, now_ns: u64) -> Option<&MemoryReport> {
+        (now_ns.saturating_sub(self.at_ns) < FRESH_NS).then_some(&self.report)
+    }
+
+    fn size_of(&self, id: PartitionId) -> Option<PeerSize> {
+        self.sizes.binary_search_by_key(&id, |size| size.partition).ok().map(|at| self.sizes[at])
+    }
+
+    /// Whether evicting from a partition frees memory there.
+    pub fn holds(&self, id: PartitionId) -> bool {
+        self.size_of(id).is_some()
+    }
+
+    pub fn room(&self, budget: &MemoryBudget, now_ns: u64) -> Room {
+        let MemoryReport { data_limit, reserve, .. } = self.report;
+        // Only its reports tell how much of this other leaders have evicted.
+        let surplus = self.fresh(now_ns).map_or(0, |report| report.surplus);
+        let data: isize = self.sizes.iter().map(|it| it.estimate(footprint_of(&budget.partitions, it.partition))).sum();
+        let is_forgotten = planted(Bug::AbsentLimitIsForgotten) && self.fresh(now_ns).is_none();
+        let limit = data_limit.filter(|_| !is_forgotten).and_then(|bytes| isize::try_from(bytes).ok());
+        let demand = budget.demand_bytes().max(self.demand_bytes(now_ns));
+        Room { free: limit.unwrap_or(isize::MAX) - data.max(0), reserve, demand, surplus }
+    }
+
+    pub(super) fn demand_bytes(&self, now_ns: u64) -> usize {
+        self.fresh(now_ns).map_or(0, |report| report.demand)
+    }
+
+    pub fn is_compressing(&self, now_ns: u64) -> bool {
+        self.fresh(now_ns).is_some_and(|report| report.is_compressing)
+    }
+
+    /// Whether it has nothing to evict, or cannot say.
+    pub(super) fn is_exhausted(&self, now_ns: u64) -> bool {
+        self.fresh(now_ns).is_none_or(|report| report.is_exhausted)
+    }
+
+    /// The last access of its next LRU victim among the partitions that this node lacks.
+    pub fn oldest_elsewhere(&self, now_ns: u64) -> Option<Tick> {
+        self.fresh(now_ns)?.replicas.iter().map(|replica| replica.oldest).filter(|tick| *tick > 0).min()
+    }
+}
+
+impl MemoryBudget {
+    pub(crate) fn note_report(&self, node: NodeNo, report: MemoryReport, now_ns: u64) {
+        let before = self.peer(node);
+        let size = |theirs: &ReportedReplica| {
+            let known = before.as_ref().and_then(|peer| peer.size_of(theirs.partition));
+            PeerSize::new(theirs, footprint_of(&self.partitions, theirs.partition), known)
+        };
+        let sizes = report.replicas.iter().filter_map(size).collect();
+        let search = before.map_or_else(Arc::default, |peer| Arc::clone(&peer.search));
+        let peer = Arc::new(Peer { report, at_ns: now_ns, sizes, search });
+        let mut all = self.peers.all.write();
+        all.insert(node, Arc::clone(&peer));
+        self.peers.has_limits.store(all.values().any(|peer| peer.report.data_limit.is_some()), Relaxed);
+        drop(all);
+        if self.partitions.iter().any(|partition| partition.footprint.followers.lock().contains(&node)) {
+            self.request_eviction_for(peer.room(self, now_ns));
+        }
+    }
+
+    fn peer(&self, node: NodeNo) -> Option<Arc<Peer>> {
+        self.peers.all.read().get(&node).cloned()
+    }
+
+    /// Whether this node has a limit, or has heard of another one's.
+    pub(crate) fn knows_limits(&self) -> bool {
+        self.limit_bytes() != 0 || self.peers.has_limits.load(Relaxed)
+    }
+
+    /// The nodes with a limit that follow this one in any of these partitions.
+    pub(crate) fn limited_followers<'a>(
+        &self,
+        of: impl IntoIterator<Item = &'a Partition>,
+    ) -> SmallVec<[Arc<Peer>; 4]> {
+        if !self.peers.has_limits.load(Relaxed) {
+            return SmallVec::new();
+        }
+        let mut nodes = SmallVec::<[NodeNo; 32]>::new();
+        for partition in of.into_iter().filter(|partition| !partition.is_alone()) {
+            nodes.extend_from_slice(&partition.footprint.followers.lock());
+        }
+        nodes.sort_unstable();
+        nodes.dedup();
+        let all = self.peers.all.read();
+        nodes.iter().filter_map(|node| all.get(node)).filter(|peer| peer.report.data_limit.is_some()).cloned().collect()
+    }
+
+    pub(in crate::partition) fn all_limited_followers(&self) -> SmallVec<[Arc<Peer>; 4]> {
+        self.limited_followers(self.partitions.iter().map(|partition| &**partition))
+    }
+
+    /// The last entry in a node's replica, or 0 if that has no usable items. `None` without a fresh report.
+    pub(crate) fn reported_index(&self, node: NodeNo, id: PartitionId, now_ns: u64) -> Option<u64> {
+        let peer = self.peer(node)?;
+        let report = peer.fresh(now_ns).filter(|report| !report.is_inferred)?;
+        report.replicas.iter().find(|replica| replica.partition == id).map(|replica| replica.index)
+    }
+
+    /// This node's report to another one, if one is due. The caller must hold no partition's lock.
+    pub(crate) fn report_to(&self, node: NodeNo, now_ns: u64) -> Option<MemoryReport> {
+        let demand = self.demand_bytes();
+        {
+            let mut told = self.peers.told.lock();
+            if told.get(&node).is_some_and(|(at_ns, last)| now_ns < at_ns + REPORT_PERIOD_NS && *last == demand) {
+                return None;
             }
-            // A node without a limit need not be remembered.
-            None if memory.free == u64::MAX => {}
-            None => {
-                all.push((PeerReport { node, memory, at_ns: now_ns, evicted_bytes: 0 }, VecDeque::new()));
-                self.has_reports.store(true, Ordering::Release);
-            }
+            told.insert(node, (now_ns, demand));
         }
-    }
-
-    /// Records that the entries up to `index` have evicted `bytes` more.
-    pub(in crate::partition) fn note_eviction(&self, index: u64, bytes: usize) {
-        for (report, evictions) in self.reports.lock().iter_mut().filter(|(it, _)| it.memory.applied < index) {
-            let last = if evictions.len() < EVICTIONS_MAX { None } else { evictions.pop_back() };
-            evictions.push_back((index, bytes + last.map_or(0, |(_, bytes)| bytes)));
-            report.evicted_bytes += bytes;
+        if !self.knows_limits() {
+            return Some(MemoryReport::default());
         }
-    }
-
-    /// Forgets the evictions of an earlier leadership, whose indexes may be those of another log.
-    pub(crate) fn forget_evictions(&self) {
-        for (report, evictions) in self.reports.lock().iter_mut() {
-            report.evicted_bytes = 0;
-            evictions.clear();
-        }
-    }
-
-    /// Records that the log exceeds `bytes_max` because followers lag.
-    pub(crate) fn note_backlog(&self, bytes_max: usize, now_ns: u64) {
-        self.backlog_from.store(bytes_max, Ordering::Relaxed);
-        self.backlog_until_ns.store(now_ns + BACKLOG_VALID_NS, Ordering::Relaxed);
-    }
-
-    pub(super) fn backlog_bytes(&self, log_bytes: usize, now_ns: u64) -> usize {
-        let is_valid = now_ns < self.backlog_until_ns.load(Ordering::Relaxed);
-        if is_valid { log_bytes.saturating_sub(self.backlog_from.load(Ordering::Relaxed)) } else { 0 }
-    }
-
-    /// The least free memory of the nodes that have a limit and reported recently; `None` if there are none.
-    pub(crate) fn free_bytes(&self, now_ns: u64) -> Option<u64> {
-        let mut least = u64::MAX;
-        self.each(now_ns, |report| least = least.min(report.memory.free));
-        (least < u64::MAX).then_some(least)
-    }
-
-    /// Visits the recent reports of nodes that have a limit.
-    pub(super) fn each(&self, now_ns: u64, visit: impl FnMut(PeerReport)) {
-        if self.has_reports.load(Ordering::Acquire) {
-            let is_valid = |it: &PeerReport| now_ns.saturating_sub(it.at_ns) < REPORT_VALID_NS;
-            let all = self.reports.lock();
-            all.iter()
-                .map(|(report, _)| *report)
-                .filter(|it| is_valid(it) && it.memory.free < u64::MAX)
-                .for_each(visit);
-        }
+        let (account, allowed) = (self.account(), self.allowed_bytes());
+        let is_full = account.charged() + 2 * account.reserve() + demand > allowed;
+        let receiver = self.peer(node).filter(|_| is_full);
+        let describe = |partition: &Arc<Partition>| {
+            let is_unseen = receiver.as_ref().is_some_and(|peer| !peer.holds(partition.id()));
+            let oldest = is_unseen.then(|| partition.oldest_access()).flatten().unwrap_or(0);
+            let index = partition.footprint.settled_index().unwrap_or(NO_ITEMS);
+            ReportedReplica { partition: partition.id(), index, bytes: partition.footprint.data_bytes(), oldest }
+        };
+        let held = || self.partitions.iter().filter(|it| !it.is_absent() || it.is_loading());
+        // A keyspace takes some memory even without a replica.
+        let unheld = self.partitions.iter().filter(|it| !it.footprint.has_items()).map(|it| it.footprint.data_bytes());
+        let beside_data = account.charged() - account.data + unheld.sum::<usize>();
+        Some(MemoryReport {
+            data_limit: (account.limit != 0).then(|| allowed.saturating_sub(beside_data)),
+            reserve: account.reserve(),
+            demand,
+            surplus: self.surplus_bytes(),
+            is_compressing: self.awaits_compression(),
+            is_exhausted: self.is_exhausted(|| now_ns),
+            is_inferred: false,
+            replicas: held().map(describe).collect(),
+        })
     }
 }

@@ -3,7 +3,7 @@
 //! A quota bounds the items of a database across all replicas on this node. Maintenance enforces it like the node's own
 //! limit: each partition's leader evicts from it. A lowered quota takes effect gradually, too, through a [`Ceiling`].
 
-use super::budget::reserve_of;
+use super::account::reserve_of;
 use super::ceiling::{Ceiling, next_step};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -69,9 +69,9 @@ impl DatabaseQuota {
         self.used_bytes().saturating_add(bytes) <= self.allowed_bytes()
     }
 
-    /// How many bytes must be evicted so that `wanted` bytes are free.
-    pub fn short_of(&self, wanted: usize) -> usize {
-        self.used_bytes().saturating_add(wanted).saturating_sub(self.allowed_bytes())
+    /// Negative if the database is above its limit.
+    pub fn free_bytes(&self) -> isize {
+        isize::try_from(self.allowed_bytes()).unwrap_or(isize::MAX).saturating_sub_unsigned(self.used_bytes())
     }
 
     /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the limit itself applies.

@@ -1,28 +1,43 @@
-//! Decides how long an entry waits for memory: as long as evictions free some. It is refused if nothing can be evicted,
-//! or if evictions do not free enough.
+//! Admits an entry once it fits on the nodes of all its replicas. It waits as long as evictions or compression make
+//! room, and is refused only if nothing can be evicted for it.
 
-use super::budget::{LONG_COST_BYTES, MemoryBudget};
+use super::account::Room;
+use super::budget::MemoryBudget;
 use super::demand::Demand;
+use super::peers::Peer;
 use crate::partition::Partition;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// How long an entry waits while evictions make no progress.
-const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
-/// The timeout if nothing is left to evict: log compaction may still free memory.
-const HOPELESS_NS: u64 = PROGRESS_TIMEOUT_NS / 4;
-/// How long an entry waits for followers that lag, or for an eviction that is slow to commit, before its timeout
-/// begins. Keys are then evicted for those followers, too.
-const PATIENCE_NS: u64 = 2_000_000_000;
+/// An entry that costs more than this contains a large command: small commands never add up to it.
+const LONG_COST_BYTES: usize = 256 * 1024;
+/// How long an entry waits without progress while this node evicts. Then it is proposed although it does not fit.
+pub(super) const OVERDRAW_NS: u64 = 1_000_000_000;
+/// How long it waits without progress for the evictions of other leaders. That outlasts a failover.
+pub(super) const TIMEOUT_NS: u64 = 2_000_000_000;
+/// How long it waits if nothing is left to evict: log compaction may still free memory.
+pub(super) const HOPELESS_NS: u64 = 250_000_000;
+/// How long an entry waits for the compression of another node, before keys are evicted for that.
+pub(super) const PATIENCE_NS: u64 = 2_000_000_000;
 /// Progress means that free memory has grown by at least 1/16 of what the entry needs.
-const PROGRESS_DIVISOR: u64 = 16;
+const PROGRESS_DIVISOR: usize = 16;
+
+/// The boot times at which searches last found no victim that would free memory on one node.
+#[derive(Default)]
+pub(crate) struct VictimSearch {
+    /// There was none in the partitions that this node leads.
+    pub none_led_ns: AtomicU64,
+    /// There was none in any replica on this node.
+    pub none_ns: AtomicU64,
+}
 
 /// An entry that waits for memory.
 #[derive(Debug)]
 pub(crate) struct MemoryWait {
-    _demand: Demand,
+    demand: Demand,
     cost: usize,
     /// The most memory that was free so far, and the boot time of the last progress.
-    most_free: u64,
+    most_free: isize,
     since_ns: u64,
     begun_ns: u64,
 }
@@ -39,6 +54,16 @@ pub(crate) enum Verdict {
 }
 
 impl MemoryBudget {
+    /// The room of the fullest node with a replica of a partition that is led here, less the entries in flight, and
+    /// that node unless it is this one. `None` if none has a limit.
+    pub(crate) fn least_room(&self, partition: &Partition, now_ns: u64) -> Option<(Room, Option<Arc<Peer>>)> {
+        let followers = self.limited_followers([partition]).into_iter().filter(|peer| peer.holds(partition.id()));
+        let rooms = followers.map(|peer| (peer.room(self, now_ns), Some(peer)));
+        let (room, peer) = self.room().map(|own| (own, None)).into_iter().chain(rooms).min_by_key(|it| it.0.free)?;
+        self.request_eviction_for(room);
+        Some((Room { free: room.free.saturating_sub_unsigned(self.in_flight_bytes()), ..room }, peer))
+    }
+
     /// Decides on an entry of `bytes` in `commands` for `partition`. `memory_wait` keeps the state of its wait between
     /// calls.
     pub(crate) fn judge(
@@ -50,166 +75,70 @@ impl MemoryBudget {
         now_ns: u64,
     ) -> Verdict {
         let cost = self.cost(bytes, commands);
-        if self.take(partition, cost, now_ns) {
-            *memory_wait = None;
-            return Verdict::Goes(cost);
-        }
-        let may_evict =
-            self.may_be_freed() && !memory_wait.as_ref().is_some_and(|it| self.is_in_vain(partition, it, now_ns));
-        let may_get_memory = may_evict || self.awaits_compression() || self.awaits_followers(now_ns);
-        if !may_get_memory || self.is_beyond_limit(bytes) {
-            *memory_wait = None;
-            return Verdict::Refused;
-        }
-        let here = self.free_bytes();
-        let free = partition.peer_memory.free_bytes(now_ns).map_or(here, |replicas| replicas.min(here));
-        let waits = match memory_wait {
-            Some(waits) if waits.cost == cost => waits,
-            // Sub-batches have joined the entry or left it since the last call.
-            _ => {
-                let (most_free, since_ns, begun_ns) =
-                    memory_wait.as_ref().map_or((free, now_ns, now_ns), |it| (it.most_free, it.since_ns, it.begun_ns));
-                let _demand = self.demand(cost, now_ns);
-                memory_wait.insert(MemoryWait { _demand, cost, most_free, since_ns, begun_ns })
+        let verdict = match self.least_room(partition, now_ns).filter(|(room, _)| !room.fits(cost)) {
+            None => Verdict::Goes(cost),
+            Some(_) if self.is_beyond_limit(bytes) => Verdict::Refused,
+            Some((room, peer)) => {
+                let wait = memory_wait.get_or_insert_with(|| MemoryWait {
+                    demand: self.demand(cost, now_ns),
+                    cost,
+                    most_free: room.free,
+                    since_ns: now_ns,
+                    begun_ns: now_ns,
+                });
+                if wait.cost != cost {
+                    // Sub-batches have joined the entry or left it since the last call.
+                    (wait.demand, wait.cost) = (self.demand(cost, now_ns), cost);
+                }
+                self.judge_wait(wait, room, peer.as_deref(), bytes, now_ns)
             }
         };
-        if free >= waits.most_free + (cost as u64 / PROGRESS_DIVISOR).max(1) {
-            (waits.most_free, waits.since_ns) = (free, now_ns);
+        memory_wait.take_if(|_| verdict != Verdict::Waits);
+        if verdict == Verdict::Goes(cost) {
+            self.take(cost);
         }
-        if now_ns >= waits.begun_ns + PATIENCE_NS {
-            self.impatient_until_ns.store(now_ns + PROGRESS_TIMEOUT_NS, Ordering::Relaxed);
-        } else if self.awaits_followers(now_ns) || self.eviction_fence.has_evictions() {
-            waits.since_ns = now_ns;
+        verdict
+    }
+
+    /// Decides on an entry that does not fit into the `room` of `peer`, or of this node.
+    fn judge_wait(&self, wait: &mut MemoryWait, room: Room, peer: Option<&Peer>, bytes: usize, now_ns: u64) -> Verdict {
+        let (search, is_compressing, is_exhausted) = match peer {
+            Some(peer) => (&*peer.search, peer.is_compressing(now_ns), peer.is_exhausted(now_ns)),
+            None => (&self.search, self.awaits_compression(), self.is_exhausted(|| now_ns)),
+        };
+        let leads_no_victims = search.none_led_ns.load(Relaxed) > wait.since_ns;
+        // A small entry fares as under `noeviction` at a node that has only unevictable items left.
+        let is_in_vain = wait.cost <= LONG_COST_BYTES && is_exhausted && leads_no_victims && !self.may_have_new_items();
+        if (is_in_vain || !self.may_be_freed()) && !is_compressing {
+            return Verdict::Refused;
         }
-        // An earlier wait may have shown that evictions do not help another replica's node.
-        let is_hopeless = here == free && self.found_nothing_since(waits.since_ns)
-            || waits.since_ns < self.futile_until_ns.load(Ordering::Relaxed);
-        if now_ns.saturating_sub(waits.since_ns) < if is_hopeless { HOPELESS_NS } else { PROGRESS_TIMEOUT_NS } {
+        if room.free >= wait.most_free.saturating_add_unsigned((wait.cost / PROGRESS_DIVISOR).max(1)) {
+            (wait.most_free, wait.since_ns) = (room.free, now_ns);
+        }
+        if now_ns >= wait.begun_ns + PATIENCE_NS {
+            self.impatient_until_ns.store(now_ns + OVERDRAW_NS, Relaxed);
+        } else if peer.is_some() && is_compressing {
+            wait.since_ns = now_ns;
+        }
+        let is_evicting = !leads_no_victims
+            && (self.evicted_ns.load(Relaxed) >= wait.since_ns || self.eviction_fence.has_evictions());
+        // An earlier wait may have shown that other leaders do not help.
+        let is_hopeless =
+            search.none_ns.load(Relaxed) > wait.since_ns || wait.since_ns < self.futile_until_ns.load(Relaxed);
+        let waited_ns = now_ns.saturating_sub(wait.since_ns);
+        if is_evicting {
+            return if waited_ns < OVERDRAW_NS { Verdict::Waits } else { Verdict::Goes(wait.cost) };
+        }
+        if waited_ns < if is_hopeless { HOPELESS_NS } else { TIMEOUT_NS } {
             return Verdict::Waits;
         }
-        *memory_wait = None;
-        self.futile_until_ns.store(now_ns + PROGRESS_TIMEOUT_NS, Ordering::Relaxed);
-        // `cost` includes the log's part, which compaction frees again. So it is enough if the items fit.
-        if free >= bytes as u64 {
-            self.take_anyway(cost);
-            return Verdict::Goes(cost);
-        }
-        Verdict::Refused
+        self.futile_until_ns.store(now_ns + OVERDRAW_NS, Relaxed);
+        // The cost includes the log's part, which compaction frees again. So it is enough if the items fit.
+        if room.fits(bytes) { Verdict::Goes(wait.cost) } else { Verdict::Refused }
     }
 
-    /// Whether a small entry waits for a node that has only unevictable items left, and so fares as under `noeviction`.
-    fn is_in_vain(&self, partition: &Partition, wait: &MemoryWait, now_ns: u64) -> bool {
-        if wait.cost > LONG_COST_BYTES || !self.leads_no_victims_since(wait.since_ns) {
-            return false;
-        }
-        let mut is_exhausted = self.free_bytes() < wait.cost as u64 && self.is_exhausted(|| now_ns);
-        partition
-            .peer_memory
-            .each(now_ns, |it| is_exhausted |= it.memory.is_exhausted && it.memory.free < wait.cost as u64);
-        is_exhausted
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::partition::Role;
-    use crate::partition::memory::peers::ReportedMemory;
-    use larder_base::ids::{NodeNo, PartitionId};
-    use larder_keyspace::HashSeed;
-    use std::sync::Arc;
-
-    const MIB: usize = 1 << 20;
-
-    fn full(evicts: bool) -> (Arc<Partition>, Arc<MemoryBudget>) {
-        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([Arc::clone(&partition)]));
-        budget.set_evicts(evicts);
-        budget.set_limit_bytes(100 * MIB);
-        budget.set_overhead_bytes(100 * MIB);
-        (partition, budget)
-    }
-
-    #[test]
-    fn an_entry_waits_while_eviction_makes_progress() {
-        let (partition, budget) = full(true);
-        let mut memory_wait = None;
-        let mut judge = |now_ns| budget.judge(&partition, 10 * MIB, 1, &mut memory_wait, now_ns);
-        assert_eq!(judge(0), Verdict::Waits);
-        for step in 1..10 {
-            // Each time it has almost waited too long.
-            budget.set_overhead_bytes((100 - 2 * step) * MIB);
-            assert_eq!(judge(step as u64 * (PROGRESS_TIMEOUT_NS - 1)), Verdict::Waits);
-        }
-        budget.set_overhead_bytes(79 * MIB);
-        let cost = budget.cost(10 * MIB, 1);
-        assert_eq!(judge(100 * PROGRESS_TIMEOUT_NS), Verdict::Goes(cost));
-        assert_eq!(budget.free_bytes() as usize, 21 * MIB - cost);
-        assert!(memory_wait.is_none() && budget.demand_bytes() == 0);
-    }
-
-    #[test]
-    fn an_entry_waits_for_a_follower_that_lags_before_its_timeout_begins() {
-        let (partition, budget) = full(true);
-        budget.set_overhead_bytes(0);
-        let mut memory_wait = None;
-        let mut judge = |now_ns| {
-            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: true, is_exhausted: false };
-            partition.peer_memory.note_report(NodeNo(2), memory, now_ns);
-            (budget.judge(&partition, MIB, 1, &mut memory_wait, now_ns), budget.shortfall_bytes(now_ns) > 0)
-        };
-        assert_eq!(judge(0), (Verdict::Waits, false));
-        assert_eq!(judge(PATIENCE_NS - 1), (Verdict::Waits, false));
-        assert_eq!(judge(PATIENCE_NS), (Verdict::Waits, true), "keys are evicted after all");
-        assert_eq!(judge(PATIENCE_NS + PROGRESS_TIMEOUT_NS).0, Verdict::Refused);
-    }
-
-    #[test]
-    fn an_entry_waits_for_an_eviction_in_flight() {
-        let ((partition, budget), mut memory_wait) = (full(true), None);
-        let _in_flight = budget.eviction_fence.token();
-        let judge = |now_ns| budget.judge(&partition, MIB, 1, &mut memory_wait, now_ns);
-        let times = [0, PATIENCE_NS - 1, PATIENCE_NS + PROGRESS_TIMEOUT_NS];
-        assert_eq!(times.map(judge), [Verdict::Waits, Verdict::Waits, Verdict::Refused]);
-    }
-
-    #[test]
-    fn a_small_entry_does_not_wait_for_an_exhausted_replica() {
-        for (is_exhausted, verdict) in [(false, Verdict::Waits), (true, Verdict::Refused)] {
-            let ((partition, budget), mut memory_wait) = (full(true), None);
-            budget.set_overhead_bytes(0);
-            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: false, is_exhausted };
-            partition.peer_memory.note_report(NodeNo(2), memory, 0);
-            let mut judge = |now_ns| budget.judge(&partition, 100, 1, &mut memory_wait, now_ns);
-            assert_eq!([judge(1), judge(2)], [Verdict::Waits; 2], "its report may be older than a victim");
-            budget.nothing_led_ns.store(3, Ordering::Relaxed);
-            assert_eq!(judge(4), verdict);
-        }
-    }
-
-    #[test]
-    fn an_entry_is_refused_if_nothing_can_be_evicted() {
-        let (partition, budget) = full(true);
-        let mut memory_wait = None;
-        let mut judge = |bytes, now_ns| budget.judge(&partition, bytes, 1, &mut memory_wait, now_ns);
-        assert_eq!(judge(101 * MIB, 0), Verdict::Refused, "at once");
-        assert_eq!(judge(MIB, 1), Verdict::Waits);
-        budget.found_nothing(1);
-        assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Waits, "that was seen before it came");
-        budget.found_nothing(2);
-        assert_eq!(judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be compacted");
-        assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Refused);
-        let later_ns = 10 * PROGRESS_TIMEOUT_NS;
-        assert_eq!(judge(MIB, later_ns), Verdict::Waits);
-        assert_eq!(judge(MIB, later_ns + HOPELESS_NS), Verdict::Waits);
-        assert_eq!(judge(MIB, later_ns + PROGRESS_TIMEOUT_NS), Verdict::Refused);
-        assert_eq!(judge(MIB, later_ns + PROGRESS_TIMEOUT_NS), Verdict::Waits);
-        assert_eq!(judge(MIB, later_ns + PROGRESS_TIMEOUT_NS + HOPELESS_NS), Verdict::Refused, "the next one is quick");
-        // The item fits; the log will be compacted.
-        budget.set_overhead_bytes(39 * MIB);
-        assert_eq!(judge(60 * MIB, 2 * later_ns), Verdict::Waits);
-        assert!(matches!(judge(60 * MIB, 2 * later_ns + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));
-        let (partition, budget) = full(false);
-        assert_eq!(budget.judge(&partition, MIB, 1, &mut None, 0), Verdict::Refused);
+    /// Whether writes still wait for the compression of other nodes, so that no key is evicted for those.
+    pub(in crate::partition) fn is_patient(&self, now_ns: u64) -> bool {
+        now_ns >= self.impatient_until_ns.load(Relaxed)
     }
 }

@@ -1,107 +1,155 @@
 //! Log compaction, which retains the entries that other replicas still need.
 //!
 //! A replica that is receiving a snapshot, or lags, would otherwise need another full snapshot. With heavy writes to a
-//! large partition, that would never end. Entries are also retained for an unresponsive voter, since its node may
-//! restart from its checkpoint.
+//! large partition, that would never end. Entries are also retained for a voter that does not answer, so that a short
+//! absence costs no snapshot. Followers retain what their leader does, since each may be the next one. All that is
+//! working memory: beyond its allowance the log is compacted, and the replica gets a snapshot.
 
 use super::Group;
-use larder_base::ids::{NodeNo, ReplicaId};
+use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// How long the log is retained for a snapshot's receiver after the reader was closed: until the leader knows the
 /// receiver's match index.
 const READER_GRACE_NS: u64 = 2_000_000_000;
+/// How long the log for replicas that are catching up may exceed its allowance. One entry may be larger than that.
+const EXCESS_GRACE_NS: u64 = 1_000_000_000;
+/// Writers are not throttled below this many bytes a second for a follower that lags, so that one which makes no
+/// progress is soon given up.
+const LAGGARD_RATE_MIN: usize = 2 * 1024 * 1024;
 
-/// The log index of the latest snapshot reader, and the boot time at which it was last seen open.
-pub(super) type LastReader = Option<(u64, u64)>;
+#[derive(Default)]
+pub(super) struct Retention {
+    /// The entries up to this index are purged, or will be.
+    released: u64,
+    /// The current term, and what was released when it began. A leader retains the rest for the voters whose logs it
+    /// does not know.
+    term_start: (u64, u64),
+    /// The log index of the latest snapshot for another replica, and the boot time at which it was last seen open.
+    last_reader: Option<(u64, u64)>,
+    /// The boot time since which the log for replicas that are catching up has exceeded its allowance.
+    excess_since_ns: Option<u64>,
+}
 
-/// An unresponsive voter, and the last log index when that was noticed.
-pub(super) type Absentee = Option<(ReplicaId, u64)>;
+/// The indexes after which other replicas need the log.
+struct Needs {
+    receiver: Option<u64>,
+    followers: Option<u64>,
+    absent: Option<u64>,
+}
 
 impl<RT: AsyncRuntime> Group<RT> {
     /// Compacts the log if it has outgrown its budget.
     pub(super) async fn compact_log(&self) {
-        let bytes = self.log.bytes();
-        let bytes_max = self.host.budget.log_bytes_max(self.partition.memory_bytes());
-        if bytes <= bytes_max || self.is_kept_for_absentee(bytes - bytes_max) {
-            return;
+        let (footprint, bytes_max) =
+            (&self.partition.footprint, self.host.budget.log_bytes_max(self.partition.memory_bytes()));
+        footprint.log_bytes_max.store(bytes_max, Relaxed);
+        if self.log.bytes() <= bytes_max {
+            footprint.catch_up_bytes.store(0, Relaxed);
+            footprint.absent_bytes.store(0, Relaxed);
+            self.retention.lock().excess_since_ns = None;
+            return self.host.throttle.limit_for_laggard(self.partition.id(), None);
         }
-        let (applied, reader_index) = {
-            let partition = &self.partition;
-            let (applied, reader_index) = partition.read_or_summary(
-                |state| (state.applied, state.reader_index),
-                |summary| (summary.applied, summary.reader_index),
-            );
-            (applied.map_or(0, |id| id.index), reader_index)
+        let (applied, reader_index) = self.partition.read_or_summary(
+            |state| (state.applied, state.reader_index),
+            |summary| (summary.applied, summary.reader_index),
+        );
+        let released = {
+            let mut retention = self.retention.lock();
+            let needs = self.needs(&mut retention, reader_index);
+            let upto = self.retain(&mut retention, &needs, bytes_max).min(applied.map_or(0, |id| id.index));
+            if self.resync.is_waiting() {
+                let unapplied_bytes = self.log.excess_after(applied.map_or(0, |id| id.index), bytes_max);
+                footprint.catch_up_bytes.fetch_max(unapplied_bytes, Relaxed);
+            }
+            if self.leads() {
+                self.needed_after.store(upto, Relaxed);
+            }
+            // A little at a time, so that the log can reuse the memory that this frees.
+            retention.released = retention.released.max(self.log.surplus(bytes_max / 8 * 7, upto));
+            retention.released
         };
-        // A little at a time, so that the log can reuse the memory that this frees.
-        let surplus = self.log.surplus(bytes_max / 8 * 7);
-        // openraft puts a purge off while those entries are being sent to a follower.
-        let (mut upto, mut is_backlog) = (applied, self.indexes().0 < self.purge_requested.load(Ordering::Relaxed));
-        // Entries that other replicas still need are retained, with a separate budget.
-        if bytes < self.host.budget.log_bytes_for_replicas_max(self.partition.memory_bytes()) {
-            let (sent, matched) = (self.needed_by_receiver(reader_index), self.needed_by_followers());
-            upto = sent.into_iter().chain(matched).fold(applied, u64::min);
-            is_backlog |= sent.is_none() && upto < surplus.min(applied);
-        }
-        if is_backlog {
-            self.partition.peer_memory.note_backlog(bytes_max, (self.host.env.boot_ns)());
-        }
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
-        if snapshot < upto {
+        if snapshot < released {
             let _ = self.raft.trigger().snapshot().await;
         }
-        let index = snapshot.min(upto).min(surplus);
-        self.purge_requested.fetch_max(index, Ordering::Relaxed);
-        let _ = self.raft.trigger().purge_log(index).await;
-    }
-
-    /// Whether the log is retained for an unresponsive voter, although it is `surplus` bytes over budget. Once it is
-    /// compacted past that voter, retaining it is useless.
-    fn is_kept_for_absentee(&self, surplus: usize) -> bool {
-        if !self.host.checkpoints_at_stop.load(Ordering::Relaxed) && self.host.wal.get().is_none() {
-            return false;
+        // openraft puts a purge off while those entries are being sent to a follower.
+        if self.purged_index() < snapshot.min(released) {
+            let _ = self.raft.trigger().purge_log(snapshot.min(released)).await;
         }
-        let mut members = self.progress().into_iter();
-        let silent = members.find(|one| one.voter && one.replica != self.me && !self.acknowledged(one.replica));
-        let (purged, last) = self.indexes();
-        let mut absentee = self.absentee.lock();
-        *absentee =
-            silent.map(|one| absentee.filter(|(known, _)| *known == one.replica).unwrap_or((one.replica, last)));
-        absentee.is_some_and(|(_, then)| purged <= then)
-            && surplus < self.host.budget.log_bytes_for_absent_max(self.partition.memory_bytes())
     }
 
-    /// Whether the log is likely to lack entries that the voter on this node has missed.
+    fn needs(&self, retention: &mut Retention, reader_index: Option<u64>) -> Needs {
+        let (now_ns, term) = ((self.host.env.boot_ns)(), self.term());
+        retention.released = retention.released.max(self.purged_index());
+        if retention.term_start.0 != term {
+            retention.term_start = (term, retention.released);
+        }
+        let reader = reader_index.filter(|index| *index != u64::MAX).map(|index| (index, now_ns));
+        let others = Vec::from_iter(self.progress().into_iter().filter(|one| one.replica != self.me));
+        let is_installing = |(index, at_ns): &(u64, u64)| {
+            now_ns - at_ns < READER_GRACE_NS && others.iter().any(|one| one.matched < Some(*index))
+        };
+        retention.last_reader = reader.or(retention.last_reader.filter(is_installing));
+        let (mut followers, mut absent) = (Vec::new(), Vec::new());
+        for one in others {
+            match one.matched {
+                Some(index) if self.acknowledged(one.replica) => followers.push(index),
+                matched if one.voter => absent.push(matched.unwrap_or(retention.term_start.1)),
+                _ => {}
+            }
+        }
+        absent.extend((!self.leads()).then(|| self.needed_after.load(Relaxed)));
+        absent.retain(|_| !planted(Bug::AbsentLogIsDropped));
+        // A replica that needs released entries gets a snapshot anyway.
+        let is_kept = |index: &u64| *index >= retention.released;
+        Needs {
+            receiver: retention.last_reader.map(|(index, _)| index).filter(is_kept),
+            followers: followers.into_iter().filter(is_kept).min(),
+            absent: absent.into_iter().filter(is_kept).min(),
+        }
+    }
+
+    /// Claims working memory for the needs that fit into it, and returns the index after which the log is retained.
+    fn retain(&self, retention: &mut Retention, needs: &Needs, bytes_max: usize) -> u64 {
+        let (budget, footprint, now_ns) = (&self.host.budget, &self.partition.footprint, (self.host.env.boot_ns)());
+        let claim = |index: Option<u64>| index.map_or(0, |index| self.log.excess_after(index, bytes_max));
+        let allowance = budget.catch_up_bytes_max(&self.partition);
+        let mut catching_up = needs.receiver.into_iter().chain(needs.followers).min();
+        let mut bytes = claim(catching_up);
+        retention.excess_since_ns = (bytes > allowance).then(|| retention.excess_since_ns.unwrap_or(now_ns));
+        if retention.excess_since_ns.take_if(|since_ns| now_ns - *since_ns > EXCESS_GRACE_NS).is_some() {
+            (catching_up, bytes) = (None, 0);
+        }
+        footprint.catch_up_bytes.store(bytes, Relaxed);
+        // The sender of a snapshot throttles writers by itself.
+        let lags = budget.limit_bytes() != 0 && bytes > allowance / 2 && claim(needs.followers) > allowance / 2;
+        let rate = (lags || bytes > allowance).then(|| (2 * allowance.saturating_sub(bytes)).max(LAGGARD_RATE_MIN));
+        self.host.throttle.limit_for_laggard(self.partition.id(), rate);
+
+        let more = claim(needs.absent).saturating_sub(bytes);
+        let absent = needs.absent.filter(|_| more == 0 || more <= budget.absent_bytes_max(&self.partition));
+        footprint.absent_bytes.store(absent.map_or(0, |_| more), Relaxed);
+        catching_up.into_iter().chain(absent).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether the entries that wait for the end of a resync have used up their allowance.
+    pub(super) fn is_log_full(&self) -> bool {
+        let bytes = self.partition.footprint.catch_up_bytes.load(Relaxed);
+        bytes > 0 && self.resync.is_waiting() && bytes > self.host.budget.catch_up_bytes_max(&self.partition)
+    }
+
+    /// Whether the log is known to lack entries that the voter on this node has missed.
     pub(super) fn is_compacted_past(&self, node: NodeNo) -> bool {
-        let absentee = *self.absentee.lock();
-        absentee.is_some_and(|(replica, then)| {
-            replica.node == node && self.indexes().0 > then && self.voters().0.contains(&replica)
-        })
+        let mut voters = self.progress().into_iter().filter(|one| one.voter && one.replica.node == node);
+        voters.any(|one| one.matched.is_some_and(|index| index < self.purged_index()))
     }
 
-    /// The indexes of the last purged entry and of the last entry.
-    fn indexes(&self) -> (u64, u64) {
-        let (purged, last) = self.log.ends();
-        (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index))
-    }
-
-    /// The index after which the receiver of the snapshot given by `reader_index` needs the log.
-    fn needed_by_receiver(&self, reader_index: Option<u64>) -> Option<u64> {
-        let (now_ns, mut last) = ((self.host.env.boot_ns)(), self.last_reader.lock());
-        *last = reader_index.map(|index| (index, now_ns)).or(*last).filter(|(_, at)| now_ns - at < READER_GRACE_NS);
-        last.map(|(index, _)| index)
-    }
-
-    /// The index after which the followers that respond need the log.
-    fn needed_by_followers(&self) -> Option<u64> {
-        let ((purged, _), last) = (self.log.ends(), self.raft.data_metrics().borrow_watched().last_log);
-        let (purged, last) = (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index));
-        let followers = self.progress().into_iter().filter(|one| self.acknowledged(one.replica));
-        // A follower that needs purged entries gets a snapshot anyway.
-        followers.map(|one| last.saturating_sub(one.behind)).filter(|index| *index >= purged).min()
+    fn purged_index(&self) -> u64 {
+        self.log.ends().0.map_or(0, |id| id.index)
     }
 }
 
@@ -122,7 +170,6 @@ mod tests {
     async fn the_log_is_kept_for_a_node_that_restarts_while_that_is_worth_it() {
         let wire = Arc::new(Wire::default());
         let leader = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
-        leader.host.checkpoints_at_stop.store(true, Ordering::Relaxed);
         until(|| leader.leads().then_some(())).await;
         let others = [2, 3].map(|node| start(&wire, replica(node, 1), partition(Role::Absent), Start::Empty));
         let others = futures::future::join_all(others).await;
@@ -134,7 +181,8 @@ mod tests {
                 leader.run_housekeeping().await;
             }
         };
-        // The log of 16 MB of items has 2 MB, and 4 more for an absent voter.
+        // Without a limit, the log of 16 MB of items has 2 MB, and 4 more for an absent voter.
+        leader.host.budget.set_limit_bytes(0);
         write(160).await;
         let absent = others[1].partition();
         until(|| (absent.last_applied() == leader.partition.last_applied()).then_some(())).await;
@@ -160,7 +208,7 @@ mod tests {
             assert_eq!(ask(Some(saved)).await, Some(false), "{saved:?}");
         }
 
-        write(30).await;
+        write(35).await;
         while leader.log.bytes() > 3_000_000 {
             write(1).await;
         }

@@ -1,6 +1,7 @@
 //! Group membership: the replicas, their progress, membership changes and leadership transfers.
 
 use super::Group;
+use super::discard::lacks_items;
 use crate::partition::entry::LogId;
 use crate::persistence_hooks::durable_quorum;
 use larder_base::ids::{NodeNo, ReplicaId};
@@ -43,6 +44,8 @@ pub struct ReplicaProgress {
     pub voter: bool,
     /// Number of entries that it lacks.
     pub behind: u64,
+    /// The last entry that it is known to have.
+    pub matched: Option<u64>,
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
@@ -68,6 +71,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             .map(|(id, matched)| ReplicaProgress {
                 replica: ReplicaId::unpack(*id),
                 voter: voters.contains(id),
+                matched: matched.map(|id| id.index),
                 behind: last.saturating_sub(matched.map_or(0, |id| id.index)),
             })
             .collect()
@@ -184,7 +188,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             one.replica != self.me && among.contains(&one.replica) && self.is_responsive_and_current(one.replica)
         };
         let candidates = self.progress().into_iter().filter(usable);
-        candidates.min_by_key(|one| one.behind).map(|one| one.replica)
+        candidates.min_by_key(|one| (lacks_items(self, one.replica), one.behind)).map(|one| one.replica)
     }
 
     /// Hands leadership to `to`, a voter. Returns when the transfer was requested, not when it has happened.
@@ -212,6 +216,9 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// [`Group::transfer`] with a fallback: if the target does not take over soon, because its node has just stopped
     /// answering, another voter does. The partition is unavailable in between.
     pub async fn transfer_or_pass_on(&self, to: ReplicaId) -> Result<(), MembershipError> {
+        if lacks_items(self, to) && self.partition.footprint.settled_index().is_some() {
+            return Err(MembershipError::Other(format!("node {} is resyncing", to.node)));
+        }
         let term = self.term();
         self.transfer(to).await?;
         let since = RT::Instant::now();

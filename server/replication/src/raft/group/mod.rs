@@ -8,6 +8,7 @@
 //! ```
 
 mod compaction;
+pub(super) mod discard;
 mod members;
 mod quarantine;
 mod read_grants;
@@ -34,6 +35,7 @@ use super::receiver::Receiver;
 use super::resync::Resync;
 use super::throttle::SnapshotThrottle;
 use crate::partition::entry::{LogId, Payload, StoredMembership};
+use crate::partition::memory::report::MemoryReport;
 use crate::partition::proposals::Followers;
 use crate::partition::{MemoryBudget, Partition, Role, follower_reads};
 use crate::persistence_hooks::raft_state::RaftState;
@@ -91,8 +93,6 @@ pub struct GroupHost {
     pub roles_changed: Notify,
     /// The WAL, if this node has one.
     pub wal: OnceLock<Arc<Wal>>,
-    /// Whether this node writes a checkpoint at a clean shutdown. Other nodes are assumed to do the same.
-    pub checkpoints_at_stop: AtomicBool,
     pub full_disks: FullDisks,
     pub follower_reads: FollowerReads,
     /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
@@ -135,10 +135,9 @@ pub struct Group<RT: AsyncRuntime> {
     is_sending_accesses: AtomicBool,
     machine: Weak<()>,
     pub(crate) resync: Arc<Resync>,
-    last_reader: Mutex<compaction::LastReader>,
-    /// The highest index up to which a purge of the log was requested.
-    purge_requested: AtomicU64,
-    absentee: Mutex<compaction::Absentee>,
+    retention: Mutex<compaction::Retention>,
+    /// The last entry that no other replica needs, as the leader has last determined it.
+    pub(super) needed_after: AtomicU64,
 }
 
 impl<RT: AsyncRuntime> Followers for Group<RT> {
@@ -192,6 +191,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.partition.set_lease(0);
         self.partition.set_proposals(None);
         self.receiver.lock().abandon();
+        self.host.throttle.limit_for_laggard(self.partition.id(), None);
         let _ = futures::join!(self.release_read_lease(), self.raft.shutdown());
     }
 
@@ -333,7 +333,12 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// requests a resync if one is needed.
     pub async fn run_housekeeping(self: &Arc<Self>) {
         self.receiver.lock().expire((self.host.env.boot_ns)());
+        discard::resync_if_overtaken(self);
         self.request_resync();
+        if self.host.budget.knows_limits() {
+            let followers = if self.leads() { self.others() } else { Vec::new() };
+            *self.partition.footprint.followers.lock() = followers.iter().map(|replica| replica.node).collect();
+        }
         self.log.record_commit();
         if self.host.lacks_disk_space(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
             self.hand_over_avoiding(&self.host.full_disks.nodes()).await;
@@ -350,7 +355,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let mut answer = BytesMut::with_capacity(64);
         answer.put_u8(STATUS_OK);
         let done = match Kind::from_wire(kind) {
-            Ok(Kind::Append) => self.receive_entries(&mut body, &mut answer).await,
+            Ok(Kind::Append) => self.receive_entries(from, &mut body, &mut answer).await,
             Ok(kind) => {
                 activity::note_now();
                 // Boxed, since the future of every request is copied.
@@ -374,14 +379,14 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// `Err(None)` is a refusal, `Err(Some)` a message that does not decode.
     async fn execute_request(
-        &self,
+        self: &Arc<Self>,
         kind: Kind,
         from: ReplicaId,
         body: &mut Reader,
         answer: &mut BytesMut,
     ) -> Result<(), Option<Malformed>> {
         match kind {
-            Kind::Append => self.receive_entries(body, answer).await?,
+            Kind::Append => self.receive_entries(from, body, answer).await?,
             Kind::Vote => {
                 let own = self.raft.server_metrics().borrow_watched().vote;
                 let request = authorize_transfer(body.vote_request::<RT>()?, own);
@@ -400,13 +405,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotBegin => {
                 let permits = &self.host.permits_for(&self.partition);
-                let begun = self.receiver.lock().begin(
-                    from,
-                    body,
-                    self.partition.seed(),
-                    permits,
-                    (self.host.env.boot_ns)(),
-                )?;
+                let begun =
+                    self.receiver.lock().begin(from, body, &self.partition, permits, (self.host.env.boot_ns)())?;
                 return if begun { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotPart => {
@@ -418,6 +418,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                     tick,
                     (self.host.env.boot_ns)(),
                 )?;
+                discard::make_room(self).await;
                 return if taken { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotEnd => self.install_snapshot(from, body, answer).await?,
@@ -436,17 +437,32 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(())
     }
 
-    /// Appends a leader's entries, and reports this node's free memory and disk space with the acknowledgement.
-    async fn receive_entries(&self, body: &mut Reader, answer: &mut BytesMut) -> Result<(), Option<Malformed>> {
+    /// Appends a leader's entries, and reports this node's memory and disk space with the acknowledgement.
+    async fn receive_entries(
+        &self,
+        from: ReplicaId,
+        body: &mut Reader,
+        answer: &mut BytesMut,
+    ) -> Result<(), Option<Malformed>> {
         let request = body.append_request::<RT>()?;
+        // Version 0.4 does not send these.
+        if let Ok(needed_after) = body.u64() {
+            self.needed_after.store(needed_after, Ordering::Relaxed);
+            if let Some(report) = MemoryReport::read(body)? {
+                self.host.budget.note_report(from.node, report, (self.host.env.boot_ns)());
+            }
+        }
         if self.log.is_contradicted_by(&request) {
             let _ = self.host.diverged.set(self.partition.id());
             Box::pin(self.stop()).await;
             return Err(None);
         }
+        let writes = || request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
+        if self.is_log_full() && writes().next().is_some() {
+            return Err(None);
+        }
         if let Some(wal) = self.host.wal.get() {
-            let writes = request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
-            let bytes = writes.map(entry_bytes).sum();
+            let bytes = writes().map(entry_bytes).sum();
             if bytes > 0 && !wal.has_space_for(bytes) {
                 wal.note_refusal(bytes);
                 return Err(None);
@@ -457,16 +473,16 @@ impl<RT: AsyncRuntime> Group<RT> {
         // Its future has kilobytes, which each enclosing one would copy.
         let result = Box::pin(self.raft.append_entries(request)).await.map_err(|_| None)?;
         answer.put_append_response(&AppendResponse::of(result, range));
-        // Read first, so that the free memory is not from before that entry.
+        // Leaders of version 0.4 go by the free memory. The index is read first, so that it is not ahead.
         let applied = self.raft.data_metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         answer.put_u64_le(self.host.budget.free_bytes());
-        // Leaders of the first version do not read the demand.
         answer.put_u64_le(self.host.budget.demand_bytes() as u64);
         answer.put_u8(self.host.lacks_disk_space(0).into());
         answer.put_u32_le(self.host.budget.headroom.get());
         answer.put_u64_le(applied);
         answer.put_u8(self.host.budget.awaits_compression().into());
         answer.put_u8(self.host.budget.is_exhausted(self.host.env.boot_ns).into());
+        MemoryReport::write(self.host.budget.report_to(from.node, (self.host.env.boot_ns)()).as_ref(), answer);
         Ok(())
     }
 
@@ -498,6 +514,9 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Whether this replica votes, knows a leader and has applied what it knows to be committed.
     pub fn is_caught_up_voter(&self) -> bool {
+        if self.has_discarded_items() {
+            return false;
+        }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         !self.is_sealed()

@@ -44,7 +44,6 @@ impl<RT: AsyncRuntime> Group<RT> {
         if holders.leader >= Some(leader) {
             return;
         }
-        self.partition.peer_memory.forget_evictions();
         let now_ns = (self.host.env.boot_ns)();
         // A leader grants leases only after it has committed an entry, so none since this one has granted any.
         let predecessor = self.log.leader_before(leader);
@@ -178,9 +177,8 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     pub(super) fn cold_before(&self, now: Tick) -> Option<Tick> {
         let budget = &self.host.budget;
-        let at_followers = self.partition.peer_memory.free_bytes((self.host.env.boot_ns)());
-        let is_full =
-            budget.free_bytes().min(at_followers.unwrap_or(u64::MAX)) < budget.limit_bytes() as u64 / COLD_DIVISOR;
+        let (room, _) = budget.least_room(&self.partition, (self.host.env.boot_ns)())?;
+        let is_full = !room.fits(budget.limit_bytes() / COLD_DIVISOR as usize);
         let oldest = ticks_in(is_full.then(|| self.partition.unused(now))??);
         Some(now.saturating_sub(oldest) + oldest / COLD_DIVISOR)
     }

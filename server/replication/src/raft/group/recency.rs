@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Sends the last accesses of at most `items` used items to the other replicas, if this replica leads, memory is
 /// limited and the policy goes by recency. Returns the number of items. Does nothing while a slice is in flight.
 pub fn send_accesses<RT: AsyncRuntime>(group: &Arc<Group<RT>>, items: usize) -> usize {
-    if !group.host.budget.is_limited((group.host.env.boot_ns)()) || group.is_sending_accesses.load(Ordering::Acquire) {
+    if !group.host.budget.is_limited() || group.is_sending_accesses.load(Ordering::Acquire) {
         return 0;
     }
     let Some((count, slice)) = slice(group, items.min(SLICE_ITEMS)) else { return 0 };

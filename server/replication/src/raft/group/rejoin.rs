@@ -1,7 +1,7 @@
 //! Tells a restarted replica whether it will catch up from the leader's log, or needs a snapshot.
 //!
-//! It catches up if the leader's log has its last applied entry, and that entry is committed. A large replica that
-//! needs a snapshot would hold two sets of items, so it rather starts empty.
+//! It catches up if the leader's log has its last applied entry, and that entry is committed. A leader of version 0.4
+//! never lets a replica discard its items for a snapshot, so a large one that needs a snapshot rather starts empty.
 
 use super::{Group, GroupHost};
 use crate::partition::entry::LogId;

@@ -1,6 +1,6 @@
 //! Requests and serves resyncs ([`raft::resync`](crate::raft::resync)).
 
-use super::{Group, quarantine};
+use super::{Group, discard, quarantine};
 use crate::partition::snapshot_reader;
 use crate::raft::codec::{Malformed, Reader};
 use crate::raft::network::{Address, Kind, Network};
@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// How long another replica may take to say whether it will send its items.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// How many requests in a row go to a busy leader, if a follower's snapshot would have to be held beside the items.
+const LEADER_REQUESTS_MAX: usize = 120;
 
 impl<RT: AsyncRuntime> Group<RT> {
     /// The other members of the group.
@@ -26,12 +28,24 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Requests a resync from another replica, if this one needs it. A leader also transfers its leadership.
     pub(super) fn request_resync(self: &Arc<Self>) {
         let last_part_ns = self.receiver.lock().last_part_ns();
-        let Some((index, asked)) = self.resync.ask((self.host.env.boot_ns)(), last_part_ns) else { return };
-        let others = self.others();
+        let Some((index, asked)) = self.resync.ask((self.host.env.boot_ns)(), last_part_ns) else {
+            // It has been elected while the snapshot arrives.
+            if last_part_ns.is_some() && self.resync.is_waiting() && self.leads() {
+                let group = Arc::clone(self);
+                drop(RT::spawn(async move { group.hand_over().await }));
+            }
+            return;
+        };
+        // Only the leader can allow this replica to discard its items, and can throttle writers.
+        let (mut others, leader) = (self.others(), self.leader());
+        others.sort_by_key(|other| Some(other.node) != leader);
         if others.is_empty() {
             return;
         }
-        let to = others[asked % others.len()];
+        let insists = asked < LEADER_REQUESTS_MAX
+            && Some(others[0].node) == leader
+            && discard::needs_leader(self, others[0], index);
+        let to = others[if insists { 0 } else { asked % others.len() }];
         let group = Arc::clone(self);
         drop(RT::spawn(async move {
             if group.leads() {
@@ -49,7 +63,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Starts sending a snapshot to a replica that requested a resync, or only answers whether this one could.
     /// `Err(None)` if it has to ask another one.
     pub(super) async fn serve_resync(
-        &self,
+        self: &Arc<Self>,
         to: ReplicaId,
         body: &mut Reader,
         answer: &mut BytesMut,
@@ -67,6 +81,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             self.generation,
             self.me,
         );
+        let _ = network.group.set(Arc::downgrade(self));
         drop(RT::spawn(network.serve_resync(to, meta, reader)));
         Ok(())
     }

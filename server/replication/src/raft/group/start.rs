@@ -81,9 +81,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             is_sending_accesses: AtomicBool::new(false),
             machine: life,
             resync,
-            last_reader: Mutex::default(),
-            purge_requested: 0.into(),
-            absentee: Mutex::default(),
+            retention: Mutex::default(),
+            needed_after: u64::MAX.into(),
         });
         let _ = own.set(Arc::downgrade(&group));
         let followers: Weak<dyn Followers> = Arc::<Self>::downgrade(&group);
@@ -121,9 +120,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             Start::Empty => MemoryLog::new(partition.log_account(), recorder),
             Start::Alone => Self::begin_alone(partition, me, generation, recorder).await,
             Start::Stored(mut stored) => {
-                let (budget, bytes) = (&host.budget, partition.memory_bytes());
-                let spare = budget.log_bytes_for_absent_max(bytes).min(budget.free_bytes() as usize / 2);
-                stored.compact(budget.log_bytes_max(bytes) + spare);
+                let spare = host.budget.absent_bytes_max(partition);
+                stored.compact(host.budget.log_bytes_max(partition.memory_bytes()) + spare);
                 MemoryLog::restored(*stored, partition.log_account(), recorder)
             }
         };

@@ -29,6 +29,7 @@ pub struct ReplicaStatus {
     /// Whether it was sealed.
     pub sealed: bool,
     /// The last entry that can be applied to its items, if they have the effects of a script whose entry was replaced.
+    /// Zeros if it has discarded them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diverged_at: Option<(u64, u64, u64)>,
 }
@@ -37,6 +38,10 @@ impl ReplicaStatus {
     /// The last entry that a generation would have if it began with this replica.
     pub fn usable(&self) -> (u64, u64, u64) {
         self.diverged_at.unwrap_or(self.last)
+    }
+
+    pub fn has_discarded_items(&self) -> bool {
+        self.diverged_at == Some(Default::default())
     }
 }
 
@@ -60,8 +65,13 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// [`Group::standing`], including whether the items have diverged from the log.
     pub async fn report(&self) -> ReplicaStatus {
         let mut state = self.partition.locked().await;
-        // A new generation may follow, which knows nothing of this lease.
+        // A new generation may follow, which knows nothing of this lease, and may begin with these items.
         state.read_lease.give_up();
+        self.receiver.lock().forbid_discarding();
+        if state.has_discarded_items() && !planted(Bug::DiscardedReplicaSurvives) {
+            drop(state);
+            return ReplicaStatus { diverged_at: Some(Default::default()), ..self.standing() };
+        }
         let speculative =
             state.speculative_entry().filter(|_| !state.is_sole_replica() && !planted(Bug::DivergedSurvivorGoesOn));
         let tail = self.log.after(state.applied.map(|id| id.index));
@@ -83,6 +93,17 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Whether this replica may need a new generation to go on: it is sealed, or finds no replica to resync from.
     pub fn has_stalled(&self) -> bool {
         self.is_sealed() || self.resync.has_stalled()
+    }
+
+    pub fn has_discarded_items(&self) -> bool {
+        !self.partition.footprint.has_items()
+            && self.partition.read_or_summary(|it| it.has_discarded_items(), |_| false)
+    }
+
+    /// Whether this replica has had items, and is getting new ones from another replica.
+    pub fn is_resyncing(&self) -> bool {
+        let is_receiving = self.receiver.lock().last_part_ns().is_some();
+        self.resync.is_waiting() || self.has_discarded_items() || is_receiving && self.partition.footprint.has_items()
     }
 
     pub fn is_sealed(&self) -> bool {

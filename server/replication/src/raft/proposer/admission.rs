@@ -95,7 +95,7 @@ impl Admission {
     /// Lets the sub-batches that had to wait be tried again.
     pub fn begin_round(&mut self) {
         self.pause = Pause::UntilWoken;
-        self.queue.set_entry_bytes_max(self.host.budget.entry_bytes_max(self.now_ns()));
+        self.queue.set_entry_bytes_max(self.host.budget.entry_bytes_max());
         self.queue.begin_round();
     }
 
@@ -181,7 +181,7 @@ impl Admission {
             MemoryAction::UseReserved(bytes) => Some((builder, Reservation { bytes, is_overdrawn: false })),
             MemoryAction::ReserveAnyway { is_overdrawn } => {
                 let bytes = budget.cost(builder.bytes, builder.commands);
-                budget.take_anyway(bytes);
+                budget.take(bytes);
                 Some((builder, Reservation { bytes, is_overdrawn }))
             }
             MemoryAction::Wait => {

@@ -1,0 +1,137 @@
+//! The memory of one replica, in counters that are read without the partition's lock.
+
+use crate::partition::{PartitionState, Role};
+use larder_base::ids::NodeNo;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+
+/// For how many entries the size of the data is remembered.
+const HISTORY: usize = 64;
+/// In place of a log index: the replica has no items.
+pub(super) const NO_ITEMS: u64 = 0;
+/// In place of a log index: the items are not those of any entry, as in a merge or before a resync.
+const UNSETTLED: u64 = u64::MAX;
+
+#[derive(Default)]
+pub(crate) struct Footprint {
+    data_bytes: AtomicUsize,
+    pre_image_bytes: AtomicUsize,
+    /// The last entry that the data contains.
+    index: AtomicU64,
+    /// The map epoch of the data, and the last entry before it changed. A merge or split precedes its entry.
+    map_epoch: AtomicU64,
+    reshaped_after: AtomicU64,
+    /// The group's log updates this counter.
+    pub log_bytes: Arc<AtomicUsize>,
+    /// The size at which the log is compacted, unless another replica needs it.
+    pub log_bytes_max: AtomicUsize,
+    /// The bytes of the log beyond that which are retained for replicas that are catching up, and for absent ones.
+    pub catch_up_bytes: AtomicUsize,
+    pub absent_bytes: AtomicUsize,
+    /// The items of a snapshot that is arriving.
+    pub incoming_bytes: Arc<AtomicUsize>,
+    /// The nodes of the other replicas, while this one leads.
+    pub followers: Mutex<Vec<NodeNo>>,
+    /// Recent indexes, each with the size of the data just before the next entry.
+    history: Mutex<Vec<(u64, usize)>>,
+}
+
+impl Footprint {
+    /// Measures the items. The caller holds the partition's lock.
+    #[inline]
+    pub fn publish(&self, state: &mut PartitionState) {
+        if state.role != Role::Solo {
+            let is_unsettled = state.keyspace.extent().is_in_transit()
+                || state.has_uncommitted() && (state.has_lost_track() || state.panic_mark().is_some());
+            let applied = state.applied.filter(|_| !state.has_discarded_items());
+            let map_epoch = u64::from(state.keyspace.map_epoch().0);
+            if self.map_epoch.load(Relaxed) != map_epoch {
+                self.map_epoch.store(map_epoch, Relaxed);
+                self.reshaped_after.store(self.index.load(Relaxed), Relaxed);
+            }
+            let is_settled = |index| !is_unsettled && index != self.reshaped_after.load(Relaxed);
+            self.advance(applied.map_or(NO_ITEMS, |id| if is_settled(id.index) { id.index } else { UNSETTLED }));
+        }
+        let keyspace = &mut state.keyspace;
+        let pre_image_bytes = if keyspace.has_open_snapshot() { keyspace.snapshot_reader_bytes() } else { 0 };
+        self.pre_image_bytes.store(pre_image_bytes, Relaxed);
+        self.data_bytes.store(keyspace.measure() - pre_image_bytes, Relaxed);
+    }
+
+    #[inline]
+    fn advance(&self, index: u64) {
+        if self.index.load(Relaxed) == index {
+            return;
+        }
+        if let Some(before) = self.settled_index() {
+            let mut history = self.history.lock();
+            history.resize(HISTORY, (NO_ITEMS, 0));
+            history[before as usize % HISTORY] = (before, self.data_bytes());
+        }
+        self.index.store(index, Relaxed);
+    }
+
+    #[cfg(test)]
+    pub(super) fn set(&self, index: u64, data_bytes: usize) {
+        self.advance(index);
+        self.data_bytes.store(data_bytes, Relaxed);
+    }
+
+    #[inline]
+    pub fn data_bytes(&self) -> usize {
+        self.data_bytes.load(Relaxed)
+    }
+
+    #[inline]
+    pub fn pre_image_bytes(&self) -> usize {
+        self.pre_image_bytes.load(Relaxed)
+    }
+
+    /// The bytes of the log up to its compaction threshold, and those beyond.
+    #[inline]
+    pub fn log_parts(&self) -> (usize, usize) {
+        let all = self.log_bytes.load(Relaxed);
+        let usual = all.min(self.log_bytes_max.load(Relaxed));
+        (usual, all - usual)
+    }
+
+    pub fn has_items(&self) -> bool {
+        self.index.load(Relaxed) != NO_ITEMS
+    }
+
+    /// The last entry that the items contain, if they are comparable with those of other replicas.
+    pub fn settled_index(&self) -> Option<u64> {
+        Some(self.index.load(Relaxed)).filter(|index| ![NO_ITEMS, UNSETTLED].contains(index))
+    }
+
+    /// The size of the data after this entry, if it is a recent one.
+    pub(super) fn data_bytes_at(&self, index: u64) -> Option<usize> {
+        if self.settled_index() == Some(index) {
+            return Some(self.data_bytes());
+        }
+        self.history.lock().get(index as usize % HISTORY).filter(|(at, _)| *at == index).map(|(_, bytes)| *bytes)
+    }
+}
+
+/// Bytes that count in a total until this is dropped.
+pub(crate) struct Charge {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Charge {
+    pub fn to(total: &Arc<AtomicUsize>) -> Self {
+        Self { total: Arc::clone(total), bytes: 0 }
+    }
+
+    pub fn set(&mut self, bytes: usize) {
+        self.total.fetch_add(bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes)), Relaxed);
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
