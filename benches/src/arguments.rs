@@ -86,6 +86,8 @@ pub enum Command {
     },
     /// Prints client latency and errors while a cluster grows, shrinks, restarts and imports
     Operate(operate::Size),
+    /// Prints errors, evictions and memory of a full cache while one server has trouble; fails if a guarantee is broken
+    Drill(benches::drill::Options),
     /// Prints how long a clean restart of all nodes takes, beside three independent nodes that restart together
     FullRestart {
         /// Keys, with values of 500 bytes

@@ -5,7 +5,8 @@
 //! the cost of commands on one node or a cluster with that on Valkey and Redis, and [`plot`] draws the comparison.
 //! [`hitratio`] compares hit ratios at equal memory. [`load`] measures how long clients wait during heavy work,
 //! [`messages`] PUBLISH, and [`near`] what a near cache saves. [`operate`] measures cluster operations under load, and
-//! [`reconnect`] a TLS reconnect storm. [`stampede`] runs a look-aside application on Postgres.
+//! [`reconnect`] a TLS reconnect storm. [`stampede`] runs a look-aside application on Postgres, and [`drill`] takes
+//! a full cache through trouble at one server.
 //!
 //! Throughput on a shared machine depends on its other users. CPU time per operation, over a fixed number of
 //! operations, is stable: it is the number to trust.
@@ -14,6 +15,7 @@ pub mod compression;
 pub mod cpu;
 pub mod distributed;
 pub mod documents;
+pub mod drill;
 pub mod figures;
 pub mod generator;
 pub mod hitratio;

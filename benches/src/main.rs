@@ -8,7 +8,7 @@ use benches::hitratio::trace::Trace;
 use benches::hitratio::{self, Contestant, Server};
 use benches::target::Target;
 use benches::{
-    compression, distributed, documents, load, memcached, memory, messages, near, operate, plain, protection,
+    compression, distributed, documents, drill, load, memcached, memory, messages, near, operate, plain, protection,
     reconnect, scale_out, stampede,
 };
 use clap::Parser;
@@ -50,6 +50,14 @@ fn run(command: Command, json: Option<&Path>) -> Result<(), Box<dyn Error>> {
             show(&memory::report(&[Target::spawn_larder, Target::spawn_redis], keys)?, json)
         }
         Command::Operate(size) => show(&operate::operate(size)?, json),
+        Command::Drill(options) => {
+            let report = drill::run(options)?;
+            show(&report, json)?;
+            match &report.broken()[..] {
+                [] => Ok(()),
+                kinds => Err(format!("Larder has broken its guarantees in {kinds:?}").into()),
+            }
+        }
         Command::FullRestart { keys, rounds } => show(&operate::full_restart(keys, 500, rounds)?, json),
         Command::Messages { rounds } => show(&messages::compare(rounds)?, json),
         Command::Near { seconds } => {

@@ -15,6 +15,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 use std::{fmt, io};
 pub use trouble::HeavyWork;
+pub(crate) use trouble::pipelined;
 
 /// Bytes of the values that busy connections read and write.
 const VALUE_BYTES: usize = 64;

@@ -159,7 +159,7 @@ fn delete(client: &mut Client, key: &str) -> io::Result<()> {
 }
 
 /// Sends `count` commands in pipelines.
-fn pipelined(client: &mut Client, count: u64, mut queue: impl FnMut(&mut Client, u64)) -> io::Result<()> {
+pub(crate) fn pipelined(client: &mut Client, count: u64, mut queue: impl FnMut(&mut Client, u64)) -> io::Result<()> {
     let mut number = 0;
     while number < count {
         let batch = PIPELINE.min(count - number);

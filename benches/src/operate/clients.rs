@@ -20,15 +20,34 @@ const PAUSE: Duration = Duration::from_millis(5);
 const WRITES: u64 = 10;
 /// Maximum number of error texts kept.
 const SAMPLES: usize = 5;
+/// How often a client that waits for a reply checks that its node is still in use.
+const RECHECK_PERIOD: Duration = Duration::from_millis(50);
+pub(crate) const QUEUE: &str = "jobs";
+pub(crate) const JOB_BYTES: usize = 1000;
+
+pub(crate) enum Workload {
+    /// GETs and some SETs of this value, evenly on keys that must all exist.
+    Stored(Vec<u8>),
+    /// GETs of Zipf-distributed keys, each with a SET after a miss. Some requests push a job and pop one instead.
+    /// Values are cut from `noise`.
+    CacheAside { noise: Vec<u8>, value_bytes: usize },
+}
+
+/// A client's connection, and the number of the node that it tries next.
+type Link = (Option<(SocketAddr, Connection)>, usize);
 
 /// The clients' latencies and errors since the last `take`.
-pub(super) struct ClientStats {
+pub(crate) struct ClientStats {
     /// From when each command was sent until its reply. One that had to wait for the reply before it counts from when
     /// it was due.
     pub latency_ns: Histogram<u64>,
     /// Commands that were answered with an error, or did not find their key.
     pub failed: u64,
     pub samples: Vec<String>,
+    pub hits: u64,
+    pub misses: u64,
+    /// Acknowledged pushes less acknowledged pops.
+    pub jobs_added: i64,
     /// The 99th percentile of each second that has ended, which shows when clients had to wait.
     pub p99_ns_by_second: Vec<u64>,
     second: (Instant, Histogram<u64>),
@@ -38,7 +57,16 @@ impl ClientStats {
     fn new() -> io::Result<Self> {
         let latency_ns = Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).map_err(io::Error::other)?;
         let second = (Instant::now(), latency_ns.clone());
-        Ok(Self { latency_ns, failed: 0, samples: Vec::new(), p99_ns_by_second: Vec::new(), second })
+        Ok(Self {
+            latency_ns,
+            failed: 0,
+            hits: 0,
+            misses: 0,
+            jobs_added: 0,
+            samples: Vec::new(),
+            p99_ns_by_second: Vec::new(),
+            second,
+        })
     }
 
     fn record(&mut self, since: Instant) {
@@ -55,7 +83,7 @@ impl ClientStats {
 }
 
 /// Running clients, each with one command at a time.
-pub(super) struct Clients {
+pub(crate) struct Clients {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -67,7 +95,7 @@ struct Shared {
     since: Mutex<Instant>,
     seen: Mutex<ClientStats>,
     keys: u64,
-    value: Vec<u8>,
+    workload: Workload,
     interval: Duration,
 }
 
@@ -77,7 +105,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Clients {
     /// Starts `count` clients, which together send `rate` commands per second on keys `key:0` to `key:N`.
-    pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, keys: u64, value: Vec<u8>) -> io::Result<Self> {
+    pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, keys: u64, workload: Workload) -> io::Result<Self> {
         let interval = Duration::from_secs(1) * count / rate.max(1);
         let (nodes, seen) = (Mutex::new(nodes), Mutex::new(ClientStats::new()?));
         let shared = Arc::new(Shared {
@@ -86,7 +114,7 @@ impl Clients {
             since: Mutex::new(Instant::now()),
             seen,
             keys,
-            value,
+            workload,
             interval,
         });
         let (runtime, all) = (tokio::runtime::Builder::new_current_thread().enable_all().build()?, Arc::clone(&shared));
@@ -117,18 +145,23 @@ impl Clients {
     pub fn take(&self) -> io::Result<ClientStats> {
         Ok(std::mem::replace(&mut *locked(&self.shared.seen), ClientStats::new()?))
     }
-}
 
-impl Drop for Clients {
-    fn drop(&mut self) {
+    /// Waits for the commands in flight, and sends no more.
+    pub fn stop(&mut self) {
         self.shared.is_over.store(true, Ordering::Relaxed);
         self.thread.take().map(JoinHandle::join);
     }
 }
 
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
 impl Shared {
     async fn work(self: Arc<Self>, number: u64, mut due: Instant) {
-        let (mut random, mut turn, mut connection) = (number * 2 + 1, number as usize, None);
+        let (mut random, mut link) = (number * 2 + 1, (None, number as usize));
         while !self.is_over.load(Ordering::Relaxed) {
             due = due.max(*locked(&self.since));
             let mut since = due;
@@ -139,14 +172,13 @@ impl Shared {
             }
             // Any generator will do: keys need only vary.
             random = random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
-            let key = format!("key:{}", (random >> 33) % self.keys);
-            let is_write = (random >> 20).is_multiple_of(WRITES);
-            let command: &[&[u8]] =
-                if is_write { &[b"SET", key.as_bytes(), &self.value] } else { &[b"GET", key.as_bytes()] };
-            let Some(reply) = self.ask(command, &mut connection, &mut turn).await else { return };
+            let reply = self.request(random, &mut link).await;
+            if reply == Err(None) {
+                return;
+            }
             let mut seen = locked(&self.seen);
             seen.record(since);
-            if let Err(text) = reply {
+            if let Err(Some(text)) = reply {
                 seen.failed += 1;
                 if seen.samples.len() < SAMPLES && !seen.samples.contains(&text) {
                     seen.samples.push(text);
@@ -157,13 +189,40 @@ impl Shared {
         }
     }
 
-    /// Tries one node after the other until one answers; `None` once the clients are stopped.
-    async fn ask(
-        &self,
-        command: &[&[u8]],
-        connection: &mut Option<(SocketAddr, Connection)>,
-        turn: &mut usize,
-    ) -> Option<Result<(), String>> {
+    /// Makes one request. The error is that of [`Shared::ask`].
+    async fn request(&self, random: u64, link: &mut Link) -> Result<(), Option<String>> {
+        let is_write = (random >> 20).is_multiple_of(WRITES);
+        let (noise, value_bytes) = match &self.workload {
+            Workload::Stored(value) => {
+                let key = format!("key:{}", (random >> 33) % self.keys);
+                let command: &[&[u8]] =
+                    if is_write { &[b"SET", key.as_bytes(), value] } else { &[b"GET", key.as_bytes()] };
+                return if self.ask(command, link).await? { Ok(()) } else { Err(Some("a key is missing".into())) };
+            }
+            Workload::CacheAside { noise, value_bytes } => (noise, *value_bytes),
+        };
+        let value = |bytes: usize| &noise[rand::random_range(0..noise.len() - bytes)..][..bytes];
+        if is_write {
+            self.ask(&[b"RPUSH", QUEUE.as_bytes(), value(JOB_BYTES)], link).await?;
+            locked(&self.seen).jobs_added += 1;
+            let has_job = self.ask(&[b"LPOP", QUEUE.as_bytes()], link).await?;
+            locked(&self.seen).jobs_added -= i64::from(has_job);
+            return Ok(());
+        }
+        // With the exponent 1, the logarithms of the ranks are evenly distributed.
+        let key = format!("key:{}", (self.keys as f64).powf(rand::random()) as u64);
+        if self.ask(&[b"GET", key.as_bytes()], link).await? {
+            locked(&self.seen).hits += 1;
+            return Ok(());
+        }
+        locked(&self.seen).misses += 1;
+        self.ask(&[b"SET", key.as_bytes(), value(value_bytes)], link).await.map(drop)
+    }
+
+    /// Tries one node after the other until one answers, and returns whether its reply is a string. The error is the
+    /// node's, or `None` once the clients are stopped.
+    async fn ask(&self, command: &[&[u8]], link: &mut Link) -> Result<bool, Option<String>> {
+        let (connection, turn) = link;
         while !self.is_over.load(Ordering::Relaxed) {
             if connection.as_ref().is_none_or(|(node, _)| !locked(&self.nodes).contains(node)) {
                 *turn += 1;
@@ -174,17 +233,28 @@ impl Shared {
                 let address = Address::new(node.ip().to_string(), node.port());
                 *connection = Connection::connect(&address, &Options::default()).await.ok().map(|made| (node, made));
             }
-            let Some((_, client)) = connection else {
+            let Some((node, client)) = connection else {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             };
-            match client.call(command).await {
-                Ok(reply) if reply.as_bytes().is_none() => return Some(Err("a key is missing".into())),
-                Ok(_) => return Some(Ok(())),
-                Err(Error::Reply(text)) => return Some(Err(text)),
-                Err(_) => *connection = None,
+            let is_abandoned = async {
+                loop {
+                    tokio::time::sleep(RECHECK_PERIOD).await;
+                    if !locked(&self.nodes).contains(node) {
+                        break;
+                    }
+                }
+            };
+            let reply = tokio::select! {
+                reply = client.call(command) => Some(reply),
+                () = is_abandoned => None,
+            };
+            match reply {
+                Some(Ok(reply)) => return Ok(reply.as_bytes().is_some()),
+                Some(Err(Error::Reply(text))) => return Err(Some(text)),
+                _ => *connection = None,
             }
         }
-        None
+        Err(None)
     }
 }

@@ -1,6 +1,6 @@
 //! A cluster grows node by node and shrinks again, under a cache and a job queue.
 
-use super::clients::Clients;
+use super::clients::{Clients, Workload};
 use super::{LIMIT, Report, Row, Size, Watch, drain, fill, items, metric, status, until};
 use crate::machine::Machine;
 use cluster_harness::process::{Client, Cluster, Value};
@@ -144,7 +144,13 @@ pub(super) fn grow_and_shrink(size: Size, nodes: usize) -> io::Result<Report> {
     let mut cluster = Cluster::start(1, &["--loglevel", "warning"]);
     let (first, queue) = (cluster[0].address(), Queue::default());
     fill(first, "key", size.keys, size.value_bytes)?;
-    let clients = Clients::start(vec![first], size.clients, size.rate, size.keys, vec![b'v'; size.value_bytes])?;
+    let clients = Clients::start(
+        vec![first],
+        size.clients,
+        size.rate,
+        size.keys,
+        Workload::Stored(vec![b'v'; size.value_bytes]),
+    )?;
     let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
     thread::scope(|threads| {
         let worker = threads.spawn(|| queue.work(first));

@@ -1,7 +1,7 @@
 //! Measures cluster operations under load: a node joins and is drained, all are restarted one by one and at once, and
 //! the data of a redis-server is imported.
 
-mod clients;
+pub(crate) mod clients;
 mod full_restart;
 mod growth;
 
@@ -10,7 +10,7 @@ pub use full_restart::{FullRestart, full_restart};
 use crate::figures::median;
 use crate::machine::Machine;
 use crate::parsers::{positive, seconds};
-use clients::{ClientStats, Clients};
+use clients::{ClientStats, Clients, Workload};
 use cluster_harness::process::{Client, Cluster, RedisServer, run_larder};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(120);
 /// Polling interval for the end of a step. It matches that of operators' tools, since polling costs the nodes time.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
 /// The default of the setting `save`, which clusters of tests do without.
-const SAVE: &str = "3600 1 300 100 60 10000";
+pub(crate) const SAVE: &str = "3600 1 300 100 60 10000";
 /// Commands that are sent at once while keys are written.
 const BATCH: u64 = 1000;
 
@@ -166,8 +166,13 @@ fn operate_three(size: Size) -> io::Result<Report> {
     let mut cluster = Cluster::start(3, &["--loglevel", "warning", "--save", SAVE]);
     let first = cluster.addresses()[0];
     fill(first, "key", size.keys, size.value_bytes)?;
-    let clients =
-        Clients::start(cluster.addresses(), size.clients, size.rate, size.keys, vec![b'v'; size.value_bytes])?;
+    let clients = Clients::start(
+        cluster.addresses(),
+        size.clients,
+        size.rate,
+        size.keys,
+        Workload::Stored(vec![b'v'; size.value_bytes]),
+    )?;
     let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
     if size.restarts_only {
         restart_in_turn(&mut watch, &mut cluster)?;
