@@ -358,7 +358,7 @@ fn a_distributed_script_accesses_only_the_keys_that_it_reads() {
     let Value::Bulk(Some(dump)) = client.call("DUMP read") else { panic!("no payload") };
     // Optimistically, under locks, and without any.
     for script in [
-        format!("{reads} redis.call('INCR', KEYS[3]) return {{1000, 0}}"),
+        format!("{reads} redis.call('INCR', KEYS[3]) redis.call('SETNX', KEYS[2], 2) return {{1000, 0}}"),
         format!("{reads} redis.call('INCR', KEYS[3]) {report}"),
         format!("#!lua flags=no-writes\n{reads} {report}"),
     ] {
@@ -373,5 +373,11 @@ fn a_distributed_script_accesses_only_the_keys_that_it_reads() {
         assert_eq!(is_idle, [true, true, !script.contains("INCR")], "{script}");
         client.call("PUBLISH __keyevent@0__:keymiss end");
         assert_eq!([(); 2].map(|()| subscriber.read().unwrap().elements()[2].text()), ["absent", "end"]);
+    }
+    client.call(&(0..9000).fold("SADD large".to_owned(), |all, member| format!("{all} member{member}")));
+    for command in ["SORT absent STORE read", "SINTER absent large", "ZINTER 3 absent large large"] {
+        client.call(command);
+        client.call("PUBLISH __keyevent@0__:keymiss end");
+        assert_eq!([(); 2].map(|()| subscriber.read().unwrap().elements()[2].text()), ["absent", "end"], "{command}");
     }
 }

@@ -31,8 +31,8 @@ fn replacing_a_value_reports_overwritten() {
         ("SUNIONSTORE a s", "overwritten a, type_changed a, sunionstore a"),
         ("SUNIONSTORE a s", "overwritten a, sunionstore a"),
         ("BITOP NOT a b", "overwritten a, type_changed a, set a"),
-        ("COPY b a REPLACE", "overwritten a, copy_to a"),
-        ("RENAME s a", "overwritten a, type_changed a, rename_from s, rename_to a"),
+        ("COPY b a REPLACE", "new a, overwritten a, copy_to a"),
+        ("RENAME s a", "new a, overwritten a, type_changed a, rename_from s, rename_to a"),
         ("SORT s STORE a", "keymiss s, del a"),
     ] {
         assert_eq!(bench.events(line), events, "{line}");

@@ -72,7 +72,10 @@ pub fn name(
     for change in changes {
         let mut names: SmallVec<[&'static str; 4]> = SmallVec::new();
         let mut order = 0;
-        if change.how == ChangeKind::Added && !matches!(spec.event, Event::Silent) {
+        // In Redis, these commands delete an existing key and add it again.
+        let is_added_again =
+            change.how == ChangeKind::Named("overwritten") && matches!(spec.name, "rename" | "copy" | "restore");
+        if change.how == ChangeKind::Added && !matches!(spec.event, Event::Silent) || is_added_again {
             names.push("new");
         }
         match (change.how, spec.event) {

@@ -31,6 +31,8 @@ pub(in crate::coordinator) struct Accesses {
     /// Whether the running call only reads, and notifications are on.
     pub(super) notes_misses: bool,
     pub(super) misses: Vec<KeyEvent>,
+    /// See [`note_idle_write`].
+    read_before_write: BTreeSet<Name>,
     read: BTreeMap<(PartitionId, DatabaseNo), Vec<Bytes>>,
 }
 
@@ -77,6 +79,12 @@ fn was_read(run: &mut Run<'_>, name: &Name) -> Option<bool> {
     Some(last_access(run, (database, &name.1)) != tick)
 }
 
+/// Notes a write that has changed nothing. Applying it may not touch its key, as with SETNX.
+pub(super) fn note_idle_write(run: &mut Run<'_>, key: Key<'_>) {
+    let name = run.name_of(key).filter(|name| was_read(run, name) == Some(true));
+    run.accesses.read_before_write.extend(name);
+}
+
 /// The reply to OBJECT IDLETIME or FREQ, if only the key's partition knows it. One round asks for all copies.
 pub(super) async fn report(run: &mut Run<'_>, call: Call<'_>, key: Key<'_>) -> Result<Option<Bytes>, Stop> {
     let Some(name) = run.name_of(key).filter(|name| was_read(run, name) == Some(false)) else { return Ok(None) };
@@ -102,7 +110,7 @@ pub(super) async fn report(run: &mut Run<'_>, call: Call<'_>, key: Key<'_>) -> R
 /// The accesses of a run that has ended.
 pub(super) fn take(run: &mut Run<'_>) -> Accesses {
     for name in Vec::from_iter(run.accesses.copies.keys().cloned()) {
-        if was_read(run, &name) == Some(true) {
+        if was_read(run, &name) == Some(true) || run.accesses.read_before_write.contains(&name) {
             let place = (run.partition_of(&name.1), name.0);
             run.accesses.read.entry(place).or_default().push(name.1);
         }

@@ -149,8 +149,10 @@ impl Run<'_> {
         partitions: &[PartitionId],
         seed: u64,
         events: Option<&mut Vec<KeyEvent>>,
-    ) -> Result<(Bytes, Option<Aftermath>), Stop> {
-        let Some(handler) = spec.handler.data() else { return Ok((error("ERR this command cannot run here"), None)) };
+    ) -> Result<(Bytes, RunOutcome), Stop> {
+        let Some(handler) = spec.handler.data() else {
+            return Ok((error("ERR this command cannot run here"), RunOutcome::default()));
+        };
         self.scratch.select(options.database);
         self.spend(cost::of(spec, args, &self.scratch))?;
         let conditions = partitions.iter().filter_map(|id| self.inputs.conditions.get(id)).min_by_key(|it| it.now);
@@ -178,7 +180,7 @@ impl Run<'_> {
         {
             return Err(Stop::TooLarge);
         }
-        Ok((out.take(), ran.aftermath))
+        Ok((out.take(), ran))
     }
 
     /// The reply to a call if none of its keys exists.
@@ -204,8 +206,13 @@ impl Run<'_> {
             }
             self.store_changed(partition)?;
         }
-        keys.iter().for_each(|key| self.note_changed(*key));
-        let (reply, aftermath) = self.execute(call, &[partition], seed, None)?;
+        let (reply, RunOutcome { aftermath, changes, .. }) = self.execute(call, &[partition], seed, None)?;
+        for key in keys {
+            if changes == 0 {
+                accesses::note_idle_write(self, *key);
+            }
+            self.note_changed(*key);
+        }
         let mut result = Ok(reply);
         match aftermath {
             None => self.record(partition, call, seed)?,
@@ -234,7 +241,8 @@ impl Run<'_> {
     pub(super) fn call_by_value(&mut self, call: Call<'_>, keys: &[Key<'_>]) -> Result<Bytes, Stop> {
         let (mut events, seed) = (Vec::new(), self.next_seed());
         let (reply, _) = self.execute(call, &self.partitions_of(keys), seed, call.writes().then_some(&mut events))?;
-        for event in events.iter().filter(|event| event.name != "keymiss") {
+        self.accesses.misses.extend(events.extract_if(.., |event| event.name == "keymiss"));
+        for event in &events {
             let (key, encoded) = (Bytes::copy_from_slice(&event.key), store::encode_event(event));
             self.charge(encoded.len())?;
             self.note_changed((event.database, &key));

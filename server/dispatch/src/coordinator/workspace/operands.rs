@@ -208,13 +208,14 @@ impl Run<'_> {
 
     /// The size of a set or sorted set.
     async fn cardinality(&mut self, key: Key<'_>) -> Result<usize, Stop> {
-        let (lookups, mut size) = (self.lookups, None);
+        let (lookups, misses, mut size) = (self.lookups, self.accesses.misses.len(), None);
         for name in ["zcard", "scard"] {
             if size.is_none() {
                 size = integer(&self.call_on_key(own(name, key, []).call()).await?);
             }
         }
         self.lookups = lookups;
+        self.accesses.misses.truncate(misses);
         Ok(size.unwrap_or(0) as usize)
     }
 
@@ -231,6 +232,8 @@ impl Run<'_> {
             _ => self.call_by_value(call, keys)?,
         };
         for (key, _) in stand_ins {
+            // The key exists, even if nothing stands in for it.
+            self.accesses.misses.retain(|miss| (miss.database, &miss.key[..]) != key);
             if self.is_changed_by_value(key) {
                 self.databases.keys_outside.clear();
             } else {
@@ -249,10 +252,11 @@ impl Run<'_> {
 
     /// Runs a command of the workspace's own on the scratch keyspace. It is neither committed nor counted.
     fn execute_own(&mut self, command: &Command) -> Result<Bytes, Stop> {
-        let (call, lookups) = (command.call(), self.lookups);
+        let (call, lookups, misses) = (command.call(), self.lookups, self.accesses.misses.len());
         let (reply, _) =
             self.execute(call, &[self.partition_of(super::calls::only_key(call).unwrap_or_default())], 0, None)?;
         self.lookups = lookups;
+        self.accesses.misses.truncate(misses);
         Ok(reply)
     }
 
