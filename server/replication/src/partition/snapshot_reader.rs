@@ -37,12 +37,12 @@ pub struct SnapshotReader {
 }
 
 /// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
-/// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
+/// index, if a reader is already open, or if a follower's speculative effects stay uncommitted for too long.
 pub(crate) async fn open_resync_reader(
     partition: &Arc<Partition>,
     index: u64,
 ) -> Option<(SnapshotMeta, SnapshotReader)> {
-    for _ in 0..RESYNC_CHECKS_MAX {
+    for check in 1..=RESYNC_CHECKS_MAX {
         {
             let mut state = partition.locked().await;
             let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
@@ -53,7 +53,12 @@ pub(crate) async fn open_resync_reader(
             if state.reader_index.is_some() || is_behind {
                 return None;
             }
-            if !state.has_uncommitted() {
+            // The commit of a leader's script may need the receiver, whose log is full until it has items.
+            let cannot_wait = check == RESYNC_CHECKS_MAX
+                && state.role == super::Role::Leader
+                && !state.has_lost_track()
+                && state.panic_mark().is_none();
+            if !state.has_uncommitted() || cannot_wait {
                 return Some((state.snapshot_meta(), SnapshotReader::open(partition, &mut state)));
             }
         }

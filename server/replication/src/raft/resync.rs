@@ -155,9 +155,8 @@ impl Resync {
     pub fn ask(&self, now_ns: u64, last_part_ns: Option<u64>) -> Option<(u64, usize)> {
         let mut state = self.state.lock();
         let index = state.wanted?;
-        let (last, wait) =
-            last_part_ns.map_or((state.asked_ns, FIRST_PART_WAIT_NS), |last_part_ns| (last_part_ns, PAUSE_MAX_NS));
-        if state.asked > 0 && now_ns.saturating_sub(last) < wait {
+        let is_arriving = last_part_ns.is_some_and(|last_ns| now_ns < last_ns + PAUSE_MAX_NS);
+        if state.asked > 0 && (is_arriving || now_ns < state.asked_ns + FIRST_PART_WAIT_NS) {
             return None;
         }
         (state.asked_ns, state.asked) = (now_ns, state.asked + 1);

@@ -92,9 +92,27 @@ fn replicas_may_differ_in_size() {
     let mut larger = report(1001, 60);
     larger.replicas.push(ReportedReplica { partition: PartitionId(9), index: 1, bytes: 30 * MIB, oldest: 5 });
     leader.budget.note_report(FOLLOWER, larger, 0);
-    assert_eq!(leader.free_at_follower(0), 5, "it has an index, and another partition");
+    assert_eq!(leader.free_at_follower(0), 0, "it has an index, and another partition that grows alike");
     let follower = &leader.budget.all_limited_followers()[0];
     assert_eq!([0, HOUR_NS].map(|now_ns| follower.oldest_elsewhere(now_ns)), [Some(5), None]);
+}
+
+#[test]
+fn leaders_divide_the_room_of_an_absent_follower() {
+    let with_another = |index, data| {
+        let mut report = report(index, data);
+        report.replicas.push(ReportedReplica { partition: PartitionId(9), ..report.replicas[0] });
+        report
+    };
+    let leader = Leader::new(0, 10);
+    leader.budget.note_report(FOLLOWER, with_another(1, 10), 0);
+    leader.apply(1000, 50);
+    assert_eq!(leader.free_at_follower(HOUR_NS), 0);
+    leader.budget.note_report(FOLLOWER, with_another(500, 30), 0);
+    assert_eq!(leader.free_at_follower(0), 0, "what it has caught up with counts once");
+    leader.budget.note_report(FOLLOWER, with_another(1000, 50), 0);
+    leader.budget.note_report(FOLLOWER, with_another(2, 1), 0);
+    assert_eq!(leader.free_at_follower(0), 49, "nothing is inferred from an old checkpoint");
 }
 
 #[test]

@@ -3,6 +3,9 @@
 //! A peer's limit is remembered, also while it is absent. Its data is measured here, wherever this node has a replica
 //! of the same partition: so evictions and writes count at once, however far the peer lags. Replicas differ in size,
 //! since each node compresses and indexes by itself. That *bias* is taken from sizes at the same log index.
+//!
+//! Its other partitions count as reported, plus the least growth that it has missed in any partition here. Otherwise
+//! each leader would use all the room of an absent node for its own partitions.
 
 use super::account::Room;
 use super::budget::MemoryBudget;
@@ -48,6 +51,8 @@ struct PeerSize {
     bytes: usize,
     /// By how much it exceeds the replica on this node; `None` if there was none.
     bias: Option<isize>,
+    /// The size of the replica on this node when the peer fell behind, or was first heard of.
+    baseline: Option<usize>,
 }
 
 impl PeerSize {
@@ -57,13 +62,21 @@ impl PeerSize {
             return before;
         }
         let beyond = |own_bytes: usize| bytes as isize - own_bytes as isize;
-        let bias = own.filter(|own| own.has_items()).map(|own| {
+        let measured = own.filter(|own| own.has_items()).map(|own| {
             let is_ahead = own.settled_index().is_some_and(|own| own < index);
-            let known = own.data_bytes_at(index).map(beyond).or(before.filter(|_| !is_ahead).and_then(|it| it.bias));
+            let earlier = before.filter(|_| !is_ahead).and_then(|it| it.bias.zip(it.baseline));
+            let known = own.data_bytes_at(index).map(|bytes| (beyond(bytes), bytes)).or(earlier);
             // In doubt the smaller size counts: too large a one would evict keys for nothing.
-            known.unwrap_or(beyond(own.data_bytes()).min(0))
+            known.unwrap_or((beyond(own.data_bytes()).min(0), own.data_bytes()))
         });
-        Some(Self { partition, bytes, bias })
+        let (bias, baseline) = measured.unzip();
+        Some(Self { partition, bytes, bias, baseline })
+    }
+
+    /// The growth that the replica has yet to apply, if that can be measured here.
+    fn missed_bytes(&self, own: Option<&Footprint>) -> Option<isize> {
+        let grown = own.filter(|own| own.has_items())?.data_bytes() as isize - self.baseline? as isize;
+        Some(grown.min(self.estimate(own) - self.bytes as isize).max(0))
     }
 
     /// The size that the replica has once it has caught up.
@@ -97,15 +110,24 @@ impl Peer {
         self.size_of(id).is_some()
     }
 
+    /// The size of its data once it has caught up.
+    fn data_bytes(&self, partitions: &PartitionTable) -> isize {
+        let sizes = || self.sizes.iter().map(|size| (size, footprint_of(partitions, size.partition)));
+        let missed = match self.sizes.iter().filter(|size| size.bias.is_none()).count() as isize {
+            0 => 0,
+            unseen => unseen * sizes().filter_map(|(size, own)| size.missed_bytes(own)).min().unwrap_or(0),
+        };
+        sizes().map(|(size, own)| size.estimate(own)).sum::<isize>().max(0) + missed
+    }
+
     pub fn room(&self, budget: &MemoryBudget, now_ns: u64) -> Room {
         let MemoryReport { data_limit, reserve, .. } = self.report;
         // Only its reports tell how much of this other leaders have evicted.
         let surplus = self.fresh(now_ns).map_or(0, |report| report.surplus);
-        let data: isize = self.sizes.iter().map(|it| it.estimate(footprint_of(&budget.partitions, it.partition))).sum();
         let is_forgotten = planted(Bug::AbsentLimitIsForgotten) && self.fresh(now_ns).is_none();
         let limit = data_limit.filter(|_| !is_forgotten).and_then(|bytes| isize::try_from(bytes).ok());
         let demand = budget.demand_bytes().max(self.demand_bytes(now_ns));
-        Room { free: limit.unwrap_or(isize::MAX) - data.max(0), reserve, demand, surplus }
+        Room { free: limit.unwrap_or(isize::MAX) - self.data_bytes(&budget.partitions), reserve, demand, surplus }
     }
 
     pub(super) fn demand_bytes(&self, now_ns: u64) -> usize {
