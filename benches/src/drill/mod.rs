@@ -12,7 +12,7 @@ use crate::parsers::{positive, seconds};
 use crate::target::identify;
 use cgroup::MemoryGroup;
 use clap::ValueEnum;
-use cluster_harness::process::{Client, Cluster, Value};
+use cluster_harness::process::{Client, Cluster, Network, NodeSite, Value};
 use rustix::process::Signal;
 use servers::{Replicated, Servers, TIMEOUT, signal};
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use std::{fmt, io, thread};
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 4000;
-/// Values are cut from so many random bytes, and do not compress.
+/// Values are cut from so many random bytes.
 const NOISE_BYTES: usize = 4 << 20;
 /// Clients ask for this many times the keys that fit.
 const KEYS_FACTOR: u64 = 8;
@@ -44,6 +44,9 @@ pub struct Options {
     /// Percentage of that which the job queue takes
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u64).range(1..=50))]
     pub queue: u64,
+    /// Values that compress to about half their size
+    #[arg(long)]
+    pub compressible: bool,
     /// Requests per second
     #[arg(long, default_value_t = 2500, value_parser = positive::<u32>)]
     pub rate: u32,
@@ -69,6 +72,7 @@ pub enum Trouble {
     LongPause,
     Restart,
     Crash,
+    CutOff,
     HangingDisk,
     StuckSubscribers,
     SlowReaders,
@@ -130,9 +134,12 @@ pub fn run(options: Options) -> io::Result<Report> {
     let limit = format!("{}mb", options.mib);
     let own = ["--loglevel", "notice", "--save", SAVE, "--maxmemory", &limit, "--maxmemory-protect", QUEUE];
     let flags: Vec<&str> = own.into_iter().chain(options.flags.iter().map(String::as_str)).collect();
-    let mut tables = vec![Drill::new(Box::new(Cluster::start(options.nodes as usize, &flags)), &options).run()?];
+    let network = Network::new(options.nodes as usize);
+    let network = network.as_ref().inspect_err(|why| eprintln!("no server can be cut off: {why:?}")).ok();
+    let sites = network.map_or_else(|| vec![NodeSite::default(); options.nodes as usize], Network::places);
+    let mut tables = vec![Drill::new(Box::new(Cluster::start_at(sites.clone(), &flags)), network, &options).run()?];
     if !options.alone {
-        tables.push(Drill::new(Box::new(Replicated::start(&limit)?), &options).run()?);
+        tables.push(Drill::new(Box::new(Replicated::start(sites, &limit)?), network, &options).run()?);
     }
     Ok(Report { machine: Machine::here(), options, tables })
 }
@@ -141,6 +148,7 @@ struct Drill<'a> {
     servers: Box<dyn Servers>,
     /// They are dropped after the servers.
     groups: Vec<Option<MemoryGroup>>,
+    network: Option<&'a Network>,
     options: &'a Options,
     noise: Vec<u8>,
     /// At least as many keys as fit.
@@ -148,11 +156,15 @@ struct Drill<'a> {
 }
 
 impl<'a> Drill<'a> {
-    fn new(servers: Box<dyn Servers>, options: &'a Options) -> Self {
+    fn new(servers: Box<dyn Servers>, network: Option<&'a Network>, options: &'a Options) -> Self {
         let mut noise = vec![0; NOISE_BYTES];
         rand::fill(&mut noise[..]);
-        let bytes = options.mib * MIB * (100 * servers.all().len() as u64 / 3 - options.queue) / 100;
-        Self { servers, groups: Vec::new(), options, noise, capacity: bytes / VALUE_BYTES as u64 }
+        let mut bytes = options.mib * MIB * (100 * servers.all().len() as u64 / 3 - options.queue) / 100;
+        if options.compressible {
+            noise.chunks_mut(128).for_each(|chunk| chunk[64..].fill(b' '));
+            bytes *= 2;
+        }
+        Self { servers, groups: Vec::new(), network, options, noise, capacity: bytes / VALUE_BYTES as u64 }
     }
 
     fn connect(&self, number: usize) -> io::Result<Client> {
@@ -169,9 +181,14 @@ impl<'a> Drill<'a> {
         (0..self.servers.all().len()).for_each(|number| _ = self.confine(number));
         self.servers.wait_recovered();
         let (keys, mut lines) = (self.fill()?, Vec::new());
-        let chosen = &self.options.trouble;
-        for trouble in Trouble::value_variants().iter().filter(|it| chosen.is_empty() || chosen.contains(it)) {
-            let line = self.measure(*trouble, keys)?;
+        let mut chosen = self.options.trouble.clone();
+        if chosen.is_empty() {
+            chosen.extend(
+                Trouble::value_variants().iter().filter(|it| **it != Trouble::CutOff || self.network.is_some()),
+            );
+        }
+        for trouble in chosen {
+            let line = self.measure(trouble, keys)?;
             eprintln!("{line}");
             lines.push(line);
         }
@@ -251,6 +268,15 @@ impl<'a> Drill<'a> {
             Trouble::Restart | Trouble::Crash | Trouble::LeaderCrash => {
                 self.servers.restart(number, trouble == Trouble::Restart, short)?;
                 let _ = started.send(self.confine(number));
+            }
+            Trouble::CutOff => {
+                let network = self.network.ok_or_else(|| io::Error::other("cut-off needs network namespaces"))?;
+                for other in (0..self.servers.all().len()).filter(|other| *other != number) {
+                    network.cut(number, other);
+                    network.cut(other, number);
+                }
+                thread::sleep(long);
+                network.mend();
             }
             Trouble::HangingDisk => self.servers.hang_checkpoint(number, long)?,
             Trouble::StuckSubscribers => self.publish_unread(number, long)?,

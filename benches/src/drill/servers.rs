@@ -1,7 +1,7 @@
 //! The servers of a drill: a Larder cluster, or a primary with two replicas and a Sentinel.
 
 use crate::operate::SAVE;
-use cluster_harness::process::{Client, Cluster, RedisServer, Value, wait_until};
+use cluster_harness::process::{Client, Cluster, NodeSite, RedisServer, Value, wait_until};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
@@ -91,6 +91,7 @@ impl Servers for Cluster {
 pub(super) struct Replicated {
     servers: Vec<RedisServer>,
     sentinel: RedisServer,
+    sites: Vec<NodeSite>,
     flags: Vec<String>,
     /// The data directory of each server, which outlives its process.
     directories: Vec<tempfile::TempDir>,
@@ -103,11 +104,11 @@ fn primary(sentinel: SocketAddr) -> io::Result<SocketAddr> {
 }
 
 impl Replicated {
-    pub fn start(maxmemory: &str) -> io::Result<Self> {
+    pub fn start(sites: Vec<NodeSite>, maxmemory: &str) -> io::Result<Self> {
         let flags = ["--maxmemory", maxmemory, "--maxmemory-policy", "allkeys-lru", "--save", SAVE].map(String::from);
         let directories = (0..3).map(|_| tempfile::tempdir()).collect::<io::Result<_>>()?;
         let mut all =
-            Self { servers: Vec::new(), sentinel: RedisServer::sentinel()?, flags: flags.into(), directories };
+            Self { servers: Vec::new(), sentinel: RedisServer::sentinel()?, sites, flags: flags.into(), directories };
         for number in 0..3 {
             all.servers.push(all.launch(number, all.servers.first().map(RedisServer::address))?);
         }
@@ -119,9 +120,10 @@ impl Replicated {
 
     fn launch(&self, number: usize, primary: Option<SocketAddr>) -> io::Result<RedisServer> {
         let mut flags = self.flags.clone();
+        flags.extend(["--protected-mode", "no"].map(String::from));
         flags.extend(["--dir".into(), self.directories[number].path().display().to_string()]);
         flags.extend(primary.iter().flat_map(|it| ["--replicaof".into(), it.ip().to_string(), it.port().to_string()]));
-        RedisServer::start_with(false, &flags)
+        RedisServer::start_at(&self.sites[number], &flags)
     }
 }
 

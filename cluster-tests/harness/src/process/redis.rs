@@ -1,8 +1,8 @@
 //! redis-server, if it is installed: the reference with which the tests themselves are checked.
 
-use super::{Client, free_ports, wait_until, watchdog};
+use super::{Client, NodeSite, free_ports, wait_until, watchdog};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -111,21 +111,35 @@ impl RedisServer {
         Self::launch(PROGRAM.as_ref(), Some("sentinel.conf"), &["--sentinel".into()])
     }
 
+    /// Starts one with the address and the launcher of `site`.
+    ///
+    /// # Errors
+    /// If it is not installed.
+    pub fn start_at(site: &NodeSite, flags: &[String]) -> io::Result<Self> {
+        Self::launch_at(site, PROGRAM.as_ref(), None, flags)
+    }
+
     /// `configuration` names an empty configuration file to start with.
     fn launch(program: &Path, configuration: Option<&str>, flags: &[String]) -> io::Result<Self> {
+        Self::launch_at(&NodeSite::default(), program, configuration, flags)
+    }
+
+    fn launch_at(site: &NodeSite, program: &Path, configuration: Option<&str>, flags: &[String]) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let port = free_ports(1)[0];
-        let mut command = Command::new(program);
+        let words: Vec<&Path> = site.launcher.iter().map(Path::new).chain([program]).collect();
+        let mut command = Command::new(words[0]);
+        command.args(&words[1..]);
         if let Some(path) = configuration.map(|name| directory.path().join(name)) {
             std::fs::write(&path, "")?;
             command.arg(path);
         }
-        command.args(["--bind", "127.0.0.1", "--port", &port.to_string()]);
+        command.args(["--bind", &site.host.to_string(), "--port", &port.to_string()]);
         command.args(["--save", "", "--repl-diskless-sync-delay", "0"]);
         command.arg("--dir").arg(directory.path()).args(flags);
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         watchdog::guard(child.id());
-        let redis = Self { child, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)), directory };
+        let redis = Self { child, address: SocketAddr::from((site.host, port)), directory };
         // A connection proves nothing: a process that another thread is starting may still hold the socket with which
         // the port was probed.
         wait_until("redis-server answers", START_LIMIT, || redis.connect()?.words("PING").map(drop));
