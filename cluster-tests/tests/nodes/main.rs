@@ -26,6 +26,7 @@ mod faults;
 mod flushes;
 mod follow_connections;
 mod follower_reads;
+mod full_cache;
 mod functions;
 mod guide;
 mod hosts;

@@ -42,6 +42,7 @@ fn limit_clients(node: &Node) {
     count_client_memory(node);
     let (working, clients) = (node.cluster.budget().working_memory(), &node.clients);
     clients.scripts.idle_bytes_max.store(working.allowance(WorkingKind::Interpreters).unwrap_or(usize::MAX), Relaxed);
+    clients.tracking.bytes_max.store(working.share / 2, Relaxed);
     let allowance = working.allowance(WorkingKind::Clients);
     clients.replies.set_part_bytes(allowance.map_or(0, |bytes| bytes.div_ceil(clients.len().max(1))));
     allowance.into_iter().for_each(|bytes| larder_frontend::net::shed_subscribers(node, bytes));
@@ -106,6 +107,7 @@ pub(super) async fn run(node: Arc<Node>) {
             tokio::task::spawn_blocking(larder_keyspace::release_program_pages);
         }
         node.stats.sample(clock::boot_ns() / 1_000_000);
+        node.refusals.sample(node.stats.errors().get("OOM").copied().unwrap_or(0));
         // A running container can be resized.
         if system::machine_bytes().is_some_and(|bytes| node.settings.set_machine_bytes(bytes)) {
             tracing::info!(bytes = node.settings.live().maxmemory(), "maxmemory follows a new memory limit");

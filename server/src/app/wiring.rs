@@ -58,6 +58,7 @@ pub(super) fn new_node(
         stop: Arc::clone(&waiting.stop),
         cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
         startup_bytes,
+        refusals: Default::default(),
         peak_bytes: Default::default(),
         checkpointer,
         activity: Default::default(),

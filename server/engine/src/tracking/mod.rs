@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use readers::Readers;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// Where RESP2 clients get invalidations, if others redirect theirs to them.
@@ -69,6 +69,8 @@ struct TrackingClient {
 #[derive(Debug, Default)]
 pub struct Tracking {
     any: AtomicBool,
+    /// The most memory for remembered keys; 0 means no limit.
+    pub bytes_max: AtomicUsize,
     table: Mutex<Table>,
     pub(crate) wake: Notify,
 }
@@ -185,12 +187,16 @@ impl Tracking {
         for key in keys {
             table.readers.add(key, client, |id| table.clients.contains_key(&id));
         }
-        table.trim(clients, keys_max);
+        table.trim(clients, self.limits(keys_max));
+    }
+
+    fn limits(&self, keys: usize) -> readers::Limits {
+        readers::Limits { keys, bytes: self.bytes_max.load(Ordering::Relaxed) }
     }
 
     /// Invalidates the oldest keys beyond `keys_max`, which may have been lowered since the last read.
     pub fn trim(&self, clients: &Connections, keys_max: usize) {
-        self.table.lock().trim(clients, keys_max);
+        self.table.lock().trim(clients, self.limits(keys_max));
     }
 
     /// Sends the invalidations for keys that were committed together. Each comes with the client that changed it, if
@@ -229,8 +235,8 @@ impl Table {
         }
     }
 
-    fn trim(&mut self, clients: &Connections, keys_max: usize) {
-        while let Some(oldest) = self.readers.surplus(keys_max) {
+    fn trim(&mut self, clients: &Connections, limits: readers::Limits) {
+        while let Some(oldest) = self.readers.surplus(limits) {
             self.invalidate_readers(clients, &oldest, 0);
         }
     }

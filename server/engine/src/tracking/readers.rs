@@ -25,6 +25,13 @@ pub(super) struct Readers {
     entries: usize,
 }
 
+/// The limits of the table; 0 means none.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    pub keys: usize,
+    pub bytes: usize,
+}
+
 impl Readers {
     /// Notes that a client has read a key. `is_tracking` says whether a client still tracks.
     pub fn add(&mut self, key: &[u8], client: u64, is_tracking: impl Fn(u64) -> bool) {
@@ -71,11 +78,12 @@ impl Readers {
         true
     }
 
-    /// The oldest key, while the table exceeds `keys_max` keys (0: no limit) or the reader limit derived from it. The
-    /// caller must remove that key next.
-    pub fn surplus(&mut self, keys_max: usize) -> Option<Arc<[u8]>> {
-        let entries_max = keys_max.saturating_mul(READERS_PER_KEY).max(READERS_LIMIT_MIN);
-        let is_full = keys_max > 0 && (self.by_key.len() > keys_max || self.entries > entries_max);
+    /// The oldest key, while the table exceeds its limits, or the reader limit derived from them. The caller
+    /// must remove that key next.
+    pub fn surplus(&mut self, Limits { keys, bytes }: Limits) -> Option<Arc<[u8]>> {
+        let entries_max = keys.saturating_mul(READERS_PER_KEY).max(READERS_LIMIT_MIN);
+        let is_full =
+            keys > 0 && (self.by_key.len() > keys || self.entries > entries_max) || bytes > 0 && self.bytes() > bytes;
         is_full.then(|| std::iter::from_fn(|| self.order.pop_front()).find(is_remembered))?
     }
 
@@ -126,7 +134,7 @@ mod tests {
         let mut readers = Readers::default();
         for (key, client) in (0..20u8).flat_map(|key| (0..10_000).map(move |client| (key, client))) {
             readers.add(&[key], client, |_| true);
-            while let Some(oldest) = readers.surplus(100) {
+            while let Some(oldest) = readers.surplus(Limits { keys: 100, bytes: 0 }) {
                 assert_eq!((*oldest == [key - 10], readers.remove(&oldest).len()), (true, 10_000));
             }
         }
@@ -151,7 +159,7 @@ mod tests {
                     }
                 }
                 model.retain(|(_, ids)| !ids.is_empty());
-                let oldest = readers.surplus(4).inspect(|oldest| drop(readers.remove(oldest)));
+                let oldest = readers.surplus(Limits { keys: 4, bytes: 0 }).inspect(|oldest| drop(readers.remove(oldest)));
                 prop_assert_eq!(oldest.map(|key| key[0]), (model.len() > 4).then(|| model.remove(0).0));
                 prop_assert_eq!(readers.counts(), [model.len(), model.iter().map(|(_, ids)| ids.len()).sum()]);
             }

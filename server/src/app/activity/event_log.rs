@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
 
-/// The entries that are kept of checkpoints, of settings, of panics, and of all other kinds. With one limit for all,
-/// frequent events would displace the rare ones.
-const ENTRIES_MAX: [usize; 4] = [200, 200, 200, 600];
+const FREQUENT_KINDS: [&str; 4] = ["checkpoint", "setting", "panic", "memory"];
+/// The entries that are kept of each of those, and of all other kinds. With one limit for all, frequent events would
+/// displace the rare ones.
+const ENTRIES_MAX: [usize; 5] = [200, 200, 200, 200, 600];
 
 /// A change that this node has seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +59,7 @@ impl Entry {
     }
 
     fn class(&self) -> usize {
-        ["checkpoint", "setting", "panic"].iter().position(|kind| *kind == self.event.kind).unwrap_or(3)
+        FREQUENT_KINDS.iter().position(|kind| *kind == self.event.kind).unwrap_or(FREQUENT_KINDS.len())
     }
 }
 

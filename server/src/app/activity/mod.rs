@@ -62,6 +62,7 @@ pub(super) fn start(node: Arc<Node>, is_restart: bool) -> impl Future<Output = (
             measure(&node);
             observer::look_at_checkpoints(&node);
             observer::look_at_panics(&node);
+            observer::look_at_troubles(&node);
             observer::look_at_links(&node);
             observer::look_at_leaders(&node);
             if tick % (POLL_PERIODS * u64::from(node.cluster.routes().topology().broadcast_slowdown().min(2))) == 0 {

@@ -1,5 +1,5 @@
-//! Watches a running node for events: changes of the metadata and of its settings, checkpoints, panics, unreachable
-//! nodes and failovers.
+//! Watches a running node for events: changes of the metadata and of its settings, checkpoints, panics, resyncs,
+//! refused writes, unreachable nodes and failovers.
 
 use super::changes::{self, name};
 use super::event_log::Observation;
@@ -34,6 +34,8 @@ pub(super) struct Seen {
     checkpoints: (u64, bool),
     /// By the name of the command.
     panics: BTreeMap<&'static str, Tally>,
+    /// The number of replicas that have discarded their items or were resynced.
+    resyncs: u64,
     unreachable: BTreeSet<NodeNo>,
     /// By partition: the last known leader, and the token of its process.
     leaders: BTreeMap<usize, (NodeNo, u64)>,
@@ -139,6 +141,35 @@ pub(super) fn look_at_panics(node: &Node) {
         );
         let seen = Observation::new("panic", own_subject(node, &format!("panic-{name}")), now.commands, message);
         state.record(seen.about(me.0).warning_if(true));
+    }
+}
+
+/// Records the start and the end of resyncs and of refused writes, also in the log.
+pub(super) fn look_at_troubles(node: &Node) {
+    const BEGUN: &str = "begun";
+    // A short resync begins and ends between two calls.
+    let resyncs = node.stats.replicas_discarded.get() + node.stats.replicas_resynced.get();
+    let has_resynced = std::mem::replace(&mut node.activity.0.lock().seen.resyncs, resyncs) < resyncs;
+    let resync = node.resync_trouble().or_else(|| has_resynced.then(|| "a replica has needed a resync".to_owned()));
+    let troubles = [
+        ("resync", resync, "has resynced its replicas"),
+        ("memory", node.memory_trouble(), "no longer replies with OOM"),
+    ];
+    let (mut state, me) = (node.activity.0.lock(), node.cluster.no());
+    for (kind, trouble, end) in troubles {
+        let subject = own_subject(node, kind);
+        let seen = match (trouble, state.log.says(&subject, BEGUN)) {
+            (Some(trouble), false) => {
+                tracing::warn!("this node needs attention: {trouble}");
+                Observation::new(kind, subject, BEGUN, format!("node {me} needs attention: {trouble}")).warning_if(true)
+            }
+            (None, true) => {
+                tracing::info!("this node {end}");
+                Observation::new(kind, subject, "", format!("node {me} {end}"))
+            }
+            _ => continue,
+        };
+        state.record(seen.about(me.0));
     }
 }
 

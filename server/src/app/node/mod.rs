@@ -8,6 +8,7 @@ mod metadata;
 mod persistence;
 mod probe;
 mod protection;
+mod refusals;
 mod settings;
 mod stats;
 mod status;
@@ -59,6 +60,7 @@ pub(super) struct Node {
     pub cores: Vec<Handle>,
     pub startup_bytes: u64,
     pub peak_bytes: AtomicU64,
+    pub refusals: refusals::Refusals,
     pub checkpointer: Arc<Checkpointer>,
     pub activity: Activity,
     pub replica: ReplicaOf,

@@ -54,10 +54,17 @@ impl Node {
         })
     }
 
-    fn resync_trouble(&self) -> Option<String> {
+    pub fn resync_trouble(&self) -> Option<String> {
         let count = self.cluster.replicas().groups().iter().filter(|group| group.is_resyncing()).count();
         (count > 0).then(|| {
             format!("it is resyncing {count} of its replicas from other nodes: stop no other node until that has ended")
+        })
+    }
+
+    pub fn memory_trouble(&self) -> Option<String> {
+        self.refusals.are_repeated().then(|| {
+            "its clients get OOM: raise maxmemory or the database's quota, delete keys, or let more keys be evicted"
+                .to_owned()
         })
     }
 
@@ -85,6 +92,7 @@ impl Node {
             .or_else(|| self.migration_trouble())
             .or_else(|| self.loss_trouble())
             .or_else(|| self.feed_trouble())
+            .or_else(|| self.memory_trouble())
     }
 
     /// Updates the status that this node reports to its peers.
