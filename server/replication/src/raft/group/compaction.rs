@@ -25,6 +25,8 @@ const LAGGARD_RATE_MIN: usize = 2 * 1024 * 1024;
 pub(super) struct Retention {
     /// The entries up to this index are purged, or will be.
     released: u64,
+    /// The index up to which the last pass has asked openraft to purge.
+    purge_requested: u64,
     /// The current term, and what was released when it began. A leader retains the rest for the voters whose logs it
     /// does not know.
     term_start: (u64, u64),
@@ -76,9 +78,14 @@ impl<RT: AsyncRuntime> Group<RT> {
         if snapshot < released {
             let _ = self.raft.trigger().snapshot().await;
         }
-        // openraft puts a purge off while those entries are being sent to a follower.
-        if self.purged_index() < snapshot.min(released) {
-            let _ = self.raft.trigger().purge_log(snapshot.min(released)).await;
+        let (purged, wanted) = (self.purged_index(), snapshot.min(released));
+        if purged < wanted {
+            let _ = self.raft.trigger().purge_log(wanted).await;
+        }
+        // openraft puts a purge off while those entries are being sent to a follower, which includes its backoff.
+        let is_overdue = purged < std::mem::replace(&mut self.retention.lock().purge_requested, wanted);
+        if is_overdue && self.leads() {
+            let _ = self.raft.trigger().reset_backoff([]).await;
         }
     }
 
