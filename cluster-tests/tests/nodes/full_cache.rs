@@ -92,6 +92,16 @@ fn tracked_keys_stay_within_the_working_memory() {
 }
 
 #[test]
+fn monitors_that_do_not_read_are_disconnected() {
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", "16mb"]);
+    let mut clients: Vec<Client> = (0..5).map(|_| cluster[0].connect().unwrap()).collect();
+    clients[1..].iter_mut().for_each(|monitor| _ = monitor.call("MONITOR"));
+    // Less than the output limit of one monitor.
+    set(&mut clients[0], 0..3500);
+    cluster[0].wait_for(View::Reply("INFO stats"), "evicted_clients:4");
+}
+
+#[test]
 fn status_is_not_healthy_while_clients_get_oom() {
     let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", "8mb", "--maxmemory-policy", "noeviction"]);
     let push = format!("RPUSH jobs {}", "j".repeat(200_000));

@@ -44,7 +44,8 @@ fn limit_clients(node: &Node) {
     clients.scripts.idle_bytes_max.store(working.allowance(WorkingKind::Interpreters).unwrap_or(usize::MAX), Relaxed);
     clients.tracking.bytes_max.store(working.share / 2, Relaxed);
     let allowance = working.allowance(WorkingKind::Clients);
-    clients.replies.set_part_bytes(allowance.map_or(0, |bytes| bytes.div_ceil(clients.len().max(1))));
+    clients.replies.allowance_bytes.store(allowance.unwrap_or(0), Relaxed);
+    clients.replies.divide_among(clients.len());
     allowance.into_iter().for_each(|bytes| larder_frontend::net::shed_subscribers(node, bytes));
 }
 

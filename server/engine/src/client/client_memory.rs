@@ -121,7 +121,8 @@ pub struct WaitingReplies {
     bytes: AtomicU64,
     /// 0: no limit.
     bytes_max: AtomicU64,
-    /// Each connection's part of the node's working memory; 0 without `maxmemory`.
+    /// The working memory for all connections, and each one's part of it; 0 without `maxmemory`.
+    pub allowance_bytes: AtomicUsize,
     part_bytes: AtomicUsize,
 }
 
@@ -139,8 +140,8 @@ impl WaitingReplies {
         self.bytes_max.store(bytes, Relaxed);
     }
 
-    pub fn set_part_bytes(&self, bytes: usize) {
-        self.part_bytes.store(bytes, Relaxed);
+    pub fn divide_among(&self, connections: usize) {
+        self.part_bytes.store(self.allowance_bytes.load(Relaxed).div_ceil(connections.max(1)), Relaxed);
     }
 
     /// About how many bytes of replies a connection may ask other nodes for at once. If its client has stopped reading,

@@ -68,6 +68,11 @@ impl Monitors {
         notify(count_message(&self.clients.read()));
     }
 
+    /// The size of the lines that wait for this node's monitors.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.clients.read().values().filter(|client| !client.is_killed()).map(|it| it.open_inbox().bytes()).sum()
+    }
+
     /// Whether a client is in MONITOR.
     pub fn has(&self, client: &Client) -> bool {
         self.any() && self.clients.read().contains_key(&client.id)

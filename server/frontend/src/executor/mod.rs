@@ -122,7 +122,9 @@ enum Prerequisite {
 
 impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
-        let seed = dispatcher.router.next_seed();
+        let (seed, clients) = (dispatcher.router.next_seed(), dispatcher.node.clients());
+        clients.replies.divide_among(clients.len());
+        let pipeline_limit = pipeline_limit::PipelineLimit::first(clients.replies.forwarded_bytes_max());
         Self {
             runner: Runner::new(dispatcher, session, seed),
             lookup: Lookup::for_clients(),
@@ -133,7 +135,7 @@ impl ClientExecutor {
             prefetcher: Prefetcher::default(),
             sampler: Sampler::new(seed),
             retry: RetryState::default(),
-            outstanding: Outstanding::default(),
+            outstanding: Outstanding { pipeline_limit, ..Outstanding::default() },
             last: None,
             closing: false,
             shares_values: false,

@@ -1,6 +1,6 @@
 //! The pipeline limit: how many commands of a connection may wait at once for replies from other tasks or nodes.
 
-use larder_base::limits::BATCH_COMMANDS_MAX;
+use larder_base::limits::{BATCH_COMMANDS_MAX, FORWARDED_REPLY_BYTES};
 
 /// An adaptive pipeline limit. The size of pending replies is unknown until all have arrived, so a connection starts
 /// with a few commands and gets more while replies are small.
@@ -15,6 +15,11 @@ impl Default for PipelineLimit {
 
 impl PipelineLimit {
     const FIRST: usize = 8;
+
+    /// The limit of a new connection whose replies may take about `bytes_max`.
+    pub fn first(bytes_max: usize) -> Self {
+        Self((Self::FIRST * bytes_max / FORWARDED_REPLY_BYTES).clamp(1, Self::FIRST))
+    }
 
     /// The current limit; never 0.
     pub fn commands(self) -> usize {
@@ -32,6 +37,11 @@ impl PipelineLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_connection_starts_lower_if_many_share_little_memory() {
+        assert_eq!([1 << 20, 1 << 18, 1 << 16].map(|bytes| PipelineLimit::first(bytes).commands()), [8, 2, 1]);
+    }
 
     #[test]
     fn large_replies_come_one_by_one_and_small_ones_together() {

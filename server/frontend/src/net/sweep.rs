@@ -66,15 +66,19 @@ pub fn shed_subscribers(node: &dyn NodePort, allowance: usize) {
     // One message may be of any size.
     let is_behind =
         |client: &Client| client.memory.reply_chunks() > 0 && client.inbox().is_some_and(|it| !it.is_empty());
-    if limit > 0 && node.clients().subscriptions.bytes() as u64 > limit / 2 {
+    if limit > 0 && message_bytes(node) > limit / 2 {
         make_room(node, limit.max(allowance as u64), is_behind);
     }
 }
 
+/// What waits for subscribers and monitors.
+fn message_bytes(node: &dyn NodePort) -> u64 {
+    node.clients().subscriptions.bytes() as u64 + node.clients().monitors.waiting_bytes()
+}
+
 /// Closes the clients for which `is_stuck` holds, largest backlog first, until the rest is within `limit` (0: none).
 fn make_room(node: &dyn NodePort, limit: u64, is_stuck: impl Fn(&Client) -> bool) {
-    let (replies, messages) = (&node.clients().replies, &node.clients().subscriptions);
-    let mut excess = (replies.bytes() + messages.bytes() as u64).saturating_sub(limit);
+    let mut excess = (node.clients().replies.bytes() + message_bytes(node)).saturating_sub(limit);
     if limit == 0 || excess == 0 {
         return;
     }

@@ -123,9 +123,13 @@ impl Node {
     /// The status of the cluster as this node knows it.
     pub fn cluster_status(&self) -> ClusterStatus {
         let state = self.cluster.state();
-        let stats = self.cluster.all_stats();
+        let mut stats = self.cluster.all_stats();
         let topology = self.topology();
         let is_reached = |no| topology.node(no).is_some_and(|node| node.connected);
+        for (_, stats) in stats.iter_mut().filter(|(no, _)| is_reached(**no) && awaits_lost_replicas(&state, **no)) {
+            let trouble = "it is getting back the replicas that it has lost: stop no other node until that has ended";
+            stats.report.trouble.get_or_insert_with(|| trouble.to_owned());
+        }
         let ((moves, moving), scaling) = (moves(&state, &stats, is_reached), advise(&state, &stats));
         let loads = stats.iter().map(|(no, stats)| (no.0, stats.load())).collect();
         let ids = (0..state.partitions.len() as u16).map(PartitionId);
@@ -177,6 +181,12 @@ impl Node {
             recovery_point: recovery_point.filter(|_| self.cluster.replicas().wal().is_none()),
         }
     }
+}
+
+/// Whether a member has restarted without the state of one of its voters, and that voter is not replaced yet.
+fn awaits_lost_replicas(state: &larder_metadata::MetadataState, no: NodeNo) -> bool {
+    let is_lost = |record: &PartitionRecord| record.voters.iter().any(|it| it.node == no && state.is_dead(record, *it));
+    state.partitions.iter().any(is_lost)
 }
 
 fn settings_status(state: &larder_metadata::MetadataState) -> SettingsStatus {

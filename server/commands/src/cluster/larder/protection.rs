@@ -82,7 +82,7 @@ impl ProtectionStatus {
         let crowded = self.crowded.iter().map(|(limit, percent)| {
             format!(
                 "protected keys take {percent} % of {limit}, and writes get OOM once they fill it, also those of \
-                 workers: stop the producers while workers can still drain the queues, or raise maxmemory"
+                 workers: stop the producers while workers can still drain the queues, or raise maxmemory on every node"
             )
         });
         let EvictedQueues { keys, rule } = &self.evicted_queues;
