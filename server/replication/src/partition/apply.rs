@@ -131,6 +131,8 @@ impl Partition {
         clock: UnixMs,
         speculative: Option<SpeculativeEntry>,
     ) -> Keyspace {
+        let shape = keyspace.shape();
+        self.abandon_stranded_watches(shape).await;
         let old = {
             let mut state = self.locked().await;
             keyspace.inherit_settings(&state.keyspace);
@@ -148,6 +150,8 @@ impl Partition {
             state.register_awaited_keys();
             old
         };
+        // Keys may have been watched meanwhile.
+        self.abandon_stranded_watches(shape).await;
         self.drop_taken().await;
         old
     }

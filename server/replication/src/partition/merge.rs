@@ -16,7 +16,7 @@ use super::sub_batch::Refusal;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::merge::map_epoch_of;
-use larder_keyspace::{Extent, Keyspace, reclaim};
+use larder_keyspace::{Extent, Keyspace, KeyspaceShape, reclaim};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -189,6 +189,22 @@ impl Partition {
         self.siblings().is_some_and(|all| matches!(self.try_merge_or_split(&all, entry, map_epoch), MergeOutcome::Done))
     }
 
+    /// Ends the watches of siblings that lag behind a merge or split whose keys arrive here in a snapshot. EXEC would
+    /// consult this replica, while only the sibling could notice a change.
+    pub(super) async fn abandon_stranded_watches(&self, arriving: KeyspaceShape) {
+        let Some(all) = self.siblings() else { return };
+        let is_source = |other: &&Arc<Self>| match arriving.extent {
+            Extent::All => !other.is_first(),
+            _ => other.is_first() && !self.is_first() && !arriving.map_epoch.is_single_partition(),
+        };
+        for other in all.iter().filter(is_source) {
+            let keyspace = &mut other.locked().await.keyspace;
+            if arriving.extent == Extent::All || keyspace.map_epoch() < arriving.map_epoch {
+                keyspace.abandon_watches();
+            }
+        }
+    }
+
     /// Drops keys that await a merge, here or (for the first partition) in its siblings, if a snapshot has already
     /// delivered them to the first partition.
     pub(super) async fn drop_taken(&self) {
@@ -326,6 +342,19 @@ mod tests {
             drop(is_discarded.then(|| table[0].lock().discard_items(9)));
             assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
             assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_ends_the_watches_of_a_sibling_that_lags() {
+        // A split, and then a merge, each of which only the receiver of the keys learns of.
+        let table = merged();
+        for (receiver, extent, epoch, regions) in [(1, Extent::Own, 2, 1), (0, Extent::All, 3, 2)] {
+            let (token, meta) = (Arc::default(), table[receiver].lock().snapshot_meta());
+            table[1 - receiver].lock().keyspace.watch(b"key", &token);
+            let shape = KeyspaceShape { extent, map_epoch: PartitionMapEpoch(epoch), regions };
+            table[receiver].install(&meta, Keyspace::of_shape(HashSeed([1; 16]), shape), 0, None).await;
+            assert!(token.load(Ordering::Acquire), "{extent:?}");
         }
     }
 
