@@ -64,6 +64,10 @@ impl Machine {
         match entry.payload {
             Payload::Normal(mutations) if state.panic_mark().is_some() && depends_on_keys => {
                 state.quarantine.withheld.get_mut().push(WithheldReplies { mutations, applied, respond });
+                // The entries that waited behind a resync are still applied, but no task ends the quarantine.
+                if self.resync.is_closed() {
+                    state.abandon_withheld_replies();
+                }
             }
             _ => respond(applied),
         }

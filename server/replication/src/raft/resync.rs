@@ -132,6 +132,10 @@ impl Resync {
         self.change(|state| state.closed = true);
     }
 
+    pub fn is_closed(&self) -> bool {
+        self.state.lock().closed
+    }
+
     /// Sets whether openraft is about to install a snapshot. That one takes precedence, so the resync ends.
     pub fn set_replaced(&self, replaced: bool) {
         self.change(|state| state.replaced = replaced);
