@@ -76,6 +76,9 @@ fn events_are_called_as_in_redis() {
     check("RENAME b a", "rename_from b, new a, rename_to a");
     check("SORT a STORE c", "new c, sortstore c");
     check("SORT x STORE c", "keymiss x, del c");
+    for store in ["SUNIONSTORE c x", "ZINTERSTORE c 1 x", "ZRANGESTORE c x 0 -1"] {
+        check(store, "keymiss x");
+    }
     check("SADD s 1 2", "new s, sadd s");
     check("SADD s 1 2", "");
     check("SMOVE s t 1", "srem s, new t, sadd t");

@@ -42,4 +42,17 @@ mod tests {
         bench.expect(&[("TOUCH k k x", ":2|")]);
         assert_eq!(bench.call(&object::IDLETIME, "OBJECT IDLETIME k"), ":0|");
     }
+
+    #[test]
+    fn a_write_renews_the_keys_that_it_only_looks_up() {
+        let mut bench = Bench::new();
+        bench.run("SADD k member");
+        for line in ["EXPIRE k 100", "EXPIRE k 100 NX", "PERSIST k", "SETNX k v", "SUNIONSTORE d k", "ZDIFFSTORE d 1 k"]
+        {
+            bench.now += 5_000;
+            assert_eq!(bench.call(&object::IDLETIME, "OBJECT IDLETIME k"), ":5|");
+            bench.run(line);
+            assert_eq!(bench.call(&object::IDLETIME, "OBJECT IDLETIME k"), ":0|", "{line}");
+        }
+    }
 }

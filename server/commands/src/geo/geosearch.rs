@@ -51,7 +51,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let takes_polygon = context.level >= FeatureLevel::LATER_OPTIONS;
-    let set = context.peek_sorted_set(&args[2])?;
+    let set = context.read_sorted_set(&args[2])?;
     let query = Query::search(set, args, Some(&args[1]), args.from(3), takes_polygon)?;
     let found = set.map(|set| search::find(set, &query)).unwrap_or_default();
     search::store(context, &args[1], &found, &query, reply);

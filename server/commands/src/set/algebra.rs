@@ -234,8 +234,7 @@ fn store(
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
     let keys = args.from(2);
-    // Only the types are checked: sources of a STORE form count neither as hits nor as misses.
-    keys.iter().try_for_each(|key| context.peek_set(key).map(|_| ()))?;
+    look_up(context, keys)?;
     let built = build(operation, context, &sets(context, keys));
     let length = match built.value() {
         ValueRef::Set(set) => set.len(),

@@ -208,11 +208,7 @@ impl<'a> Query<'a> {
         }
         let keys = args.between(1, 1 + count);
         for key in keys.iter() {
-            let value = match form {
-                Form::Store => context.keyspace.peek(key, context.now).map(|item| item.plain()),
-                _ => context.read(key).map(|item| Some(item.value)),
-            };
-            if value.is_some_and(|value| !matches!(value, Some(ValueRef::SortedSet(_) | ValueRef::Set(_)))) {
+            if context.read(key).is_some_and(|item| !matches!(item.value, ValueRef::SortedSet(_) | ValueRef::Set(_))) {
                 return Err(CommandError::WrongType);
             }
         }

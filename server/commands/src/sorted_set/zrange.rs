@@ -249,7 +249,7 @@ fn show(
 fn zrangestore(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let query = Query::parse(None, None, true, &args[3], &args[4], args.from(5))?;
     let mut members = Vec::new();
-    if let Some(set) = context.peek_sorted_set(&args[2])? {
+    if let Some(set) = context.read_sorted_set(&args[2])? {
         let (from, count) = query.resolve(set);
         set.visit(from, count, query.reverse, &mut |member, score| members.push((member.to_vec(), score)));
     }

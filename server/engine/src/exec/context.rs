@@ -208,6 +208,8 @@ impl Context<'_> {
         if item.is_lendable && reply.may_share() && value.len() >= SHARED_BYTES_MIN {
             let hash = self.hash(key);
             if let Some(keyspace) = self.keyspace.exclusive() {
+                // A shared value takes no memory, so a limit that was lowered for lack of that does not apply.
+                reply.bound(super::cost::REPLY_BYTES_MAX);
                 reply.bulk_shared(keyspace.lend_string(hash, key).expect("the lookup has found it lendable"));
             }
         } else {
@@ -225,11 +227,13 @@ impl Context<'_> {
         self.deadline_for_write(key).is_some()
     }
 
-    /// The deadline of the item at `key`, if there is an item.
+    /// The deadline of the item at `key`, if there is an item. As in Redis, that renews its recency.
     pub fn deadline_for_write(&mut self, key: &[u8]) -> Option<Option<UnixMs>> {
-        let deadline = self.keyspace.peek_hashed(self.hash(key), key, self.now).map(|item| item.deadline);
-        if deadline.is_none() {
-            self.drop_expired(key);
+        let hash = self.hash(key);
+        let deadline = self.keyspace.peek_hashed(hash, key, self.now).map(|item| item.deadline);
+        match deadline {
+            Some(_) => self.keyspace.renew(hash, key, self.touch),
+            None => self.drop_expired(key),
         }
         deadline
     }
