@@ -126,7 +126,13 @@ impl Node {
         let mut stats = self.cluster.all_stats();
         let topology = self.topology();
         let is_reached = |no| topology.node(no).is_some_and(|node| node.connected);
-        for (_, stats) in stats.iter_mut().filter(|(no, _)| is_reached(**no) && awaits_lost_replicas(&state, **no)) {
+        // A restarted node may be connected before the metadata group has recorded that its replicas are lost.
+        let is_unregistered = |no| {
+            let start = self.cluster.peers().start_of(no).zip(state.nodes.get(&no));
+            start.is_some_and(|((incarnation, _), node)| incarnation > node.incarnation)
+        };
+        let is_recovering = |no| is_reached(no) && (is_unregistered(no) || awaits_lost_replicas(&state, no));
+        for (_, stats) in stats.iter_mut().filter(|(no, _)| is_recovering(**no)) {
             let trouble = "it is getting back the replicas that it has lost: stop no other node until that has ended";
             stats.report.trouble.get_or_insert_with(|| trouble.to_owned());
         }
