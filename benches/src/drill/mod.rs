@@ -76,6 +76,7 @@ pub enum Trouble {
     HangingDisk,
     StuckSubscribers,
     SlowReaders,
+    LongReplies,
     LeaderPause,
     LeaderCrash,
 }
@@ -280,13 +281,19 @@ impl<'a> Drill<'a> {
             }
             Trouble::HangingDisk => self.servers.hang_checkpoint(number, long)?,
             Trouble::StuckSubscribers => self.publish_unread(number, long)?,
-            Trouble::SlowReaders => {
+            Trouble::SlowReaders | Trouble::LongReplies => {
                 let mut readers = (0..SLOW_READERS).map(|_| self.connect(number)).collect::<io::Result<Vec<_>>>()?;
+                let last = (MIB as usize / JOB_BYTES).to_string();
                 for reader in &mut readers {
-                    (0..2000).for_each(|key| reader.queue(&[b"GET", format!("key:{}", key % 100).as_bytes()]));
+                    if trouble == Trouble::SlowReaders {
+                        (0..2000).for_each(|key| reader.queue(&[b"GET", format!("key:{}", key % 100).as_bytes()]));
+                        thread::sleep(long / SLOW_READERS as u32);
+                    } else {
+                        (0..20).for_each(|_| reader.queue(&[b"LRANGE", QUEUE.as_bytes(), b"0", last.as_bytes()]));
+                    }
                     reader.flush()?;
-                    thread::sleep(long / SLOW_READERS as u32);
                 }
+                thread::sleep(if trouble == Trouble::LongReplies { long } else { Duration::ZERO });
             }
         }
         Ok(())

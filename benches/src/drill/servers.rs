@@ -120,7 +120,8 @@ impl Replicated {
 
     fn launch(&self, number: usize, primary: Option<SocketAddr>) -> io::Result<RedisServer> {
         let mut flags = self.flags.clone();
-        flags.extend(["--protected-mode", "no"].map(String::from));
+        // Larder's default. Without a limit, the kernel kills a server whose clients do not read.
+        flags.extend(["--protected-mode", "no", "--maxmemory-clients", "5%"].map(String::from));
         flags.extend(["--dir".into(), self.directories[number].path().display().to_string()]);
         flags.extend(primary.iter().flat_map(|it| ["--replicaof".into(), it.ip().to_string(), it.port().to_string()]));
         RedisServer::start_at(&self.sites[number], &flags)

@@ -93,6 +93,9 @@ fn one_node(
         callgrind::command(pid, "zero")?;
         let operations = workload.run(&node, SIZE, |plan| generator::run(plan).map(|_| plan.operations))?;
         let each = callgrind::instructions(pid)? / operations;
+        if each == 0 {
+            return Err(io::Error::other("callgrind has not found the function of connections: use a release build"));
+        }
         callgrind::command(pid, "dump")?;
         rows.push(Row { name: workload.name, pipeline: workload.pipeline, each });
     }
