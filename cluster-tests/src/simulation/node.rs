@@ -90,9 +90,14 @@ pub struct NodeSettings {
     pub compresses: bool,
     /// Whether all nodes read by the read index, and not only one in four.
     pub uses_read_index: bool,
+    /// Whether connections have room for only a few bytes of replies.
+    pub cuts_replies: bool,
     /// Whether a node's restart marker is lost when its process ends.
     pub loses_markers: bool,
 }
+
+/// Less than most replies, and more than the shortest.
+const SCALED_ROOM_BYTES: usize = 12;
 
 impl NodeSettings {
     fn compression(self, me: ReplicaId) -> CompressionMode {
@@ -224,6 +229,9 @@ impl Node {
             spawn(Arc::clone(&maintenance).run_compression());
         }
         let port: Arc<dyn NodePort> = Arc::new(port::of(Arc::clone(&member), Arc::clone(&stats)));
+        if settings.cuts_replies {
+            port.clients().replies.credit.scale_down(SCALED_ROOM_BYTES);
+        }
         if settings.has_mirror {
             // The change logs take their size from it.
             port.settings().set(&[("maxmemory".into(), settings.memory_bytes.to_string())]).expect("a valid limit");

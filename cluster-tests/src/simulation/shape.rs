@@ -94,6 +94,7 @@ impl Shape {
             zones: self.zones,
             compresses: self.has(Feature::Compression),
             uses_read_index: self.has(Feature::ReadIndex),
+            cuts_replies: self.has(Feature::ShortReplies),
             loses_markers: self.has(Feature::LostMarkers),
         }
     }

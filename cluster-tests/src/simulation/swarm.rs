@@ -68,6 +68,8 @@ factors! {
         LowLoad: "low-load", 250;
         /// They send pipelines of up to 16 commands.
         LongPipelines: "long-pipelines", 150;
+        /// Connections have so little room for replies that most reads are cut.
+        ShortReplies: "short-replies", 250;
         /// Scripts call every fourth command of the ordinary clients.
         Scripts: "scripts", 330;
         /// Keys with short TTLs.

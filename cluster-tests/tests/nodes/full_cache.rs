@@ -81,6 +81,19 @@ fn a_node_that_missed_too_much_resyncs_and_costs_no_keys() {
 }
 
 #[test]
+fn status_is_not_healthy_until_a_crashed_node_has_its_items_again() {
+    let mut cluster = Cluster::start(3, &[NO_COMPRESSION, "--keys", "together", "--maxmemory", "64mb"]);
+    let leader = cluster.foremost_leader();
+    let (mut client, crashed) = (cluster[leader].connect().unwrap(), (leader + 1) % 3);
+    set(&mut client, 0..5000);
+    cluster[crashed].kill();
+    cluster[leader].wait_for(View::Status, "degraded: ");
+    cluster[crashed].start_again();
+    cluster[leader].wait_for(View::Status, "healthy: ");
+    assert!(cluster[crashed].connect().unwrap().info("used_memory_dataset") > 5000 * 8000);
+}
+
+#[test]
 fn tracked_keys_stay_within_the_working_memory() {
     let cluster = Cluster::start(1, &["--maxmemory", "32mb"]);
     let (mut reader, mut listener) = (cluster[0].connect().unwrap(), cluster[0].connect().unwrap());
@@ -89,6 +102,23 @@ fn tracked_keys_stay_within_the_working_memory() {
     for_keys(&mut reader, "GET", 0..60_000, &[]);
     assert_eq!(listener.read().unwrap().elements()[2].elements()[0].text(), "0");
     assert!((20_000..4 * MIB / 128).contains(&reader.info("tracking_total_keys")));
+}
+
+#[test]
+fn watched_keys_and_subscriptions_share_a_limit() {
+    let cluster = Cluster::start(1, &["--maxmemory", "64mb"]);
+    let (mut watcher, mut subscriber) = (cluster[0].connect().unwrap(), cluster[0].connect().unwrap());
+    let mut watch =
+        |at: usize| watcher.words(&(0..1000).fold("WATCH".to_owned(), |all, key| format!("{all} {at}:{key}")));
+    let thousands = (0..100).take_while(|at| watch(*at).unwrap().text() == "OK").count();
+    assert!((35..45).contains(&thousands), "{thousands}");
+    let subscribe = format!("SUBSCRIBE {}", "c".repeat(200_000));
+    assert!(matches!(subscriber.words(&subscribe).unwrap(), Value::Error(error) if error.starts_with("OOM ")));
+    assert!(subscriber.info("used_memory") > 15 * MIB);
+    watcher.call("MULTI");
+    watcher.call("SET 0:0 unguarded");
+    assert_eq!(watcher.call("EXEC"), Value::Array(None));
+    assert_eq!(subscriber.call(&subscribe).elements()[2].integer(), 1);
 }
 
 #[test]

@@ -38,6 +38,7 @@ mod links;
 mod load;
 mod loading;
 mod long_commands;
+mod long_replies;
 mod machine;
 mod memcached;
 mod memory;

@@ -114,6 +114,8 @@ impl FeatureLevel {
     pub const SEARCH: Self = Self(4);
     /// What version 0.4 understands.
     pub const FOURTH: Self = Self(4);
+    /// A forwarded read may carry a limit for its replies.
+    pub const REPLY_LIMITS: Self = Self(5);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.

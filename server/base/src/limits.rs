@@ -9,8 +9,6 @@ pub const INLINE_BYTES_MAX: usize = 64 * 1024;
 pub const BATCH_COMMANDS_MAX: usize = 1024;
 /// Once this many bytes of replies wait, they are sent before the next command of the batch is executed.
 pub const OUTPUT_BATCH_BYTES_MAX: usize = 192 * 1024;
-/// About how many bytes of replies a connection asks other nodes for at once.
-pub const FORWARDED_REPLY_BYTES: usize = 1024 * 1024;
 /// Most connections of other nodes that watch keys of this one.
 pub const REMOTE_WATCHES_MAX: usize = 64 * 1024;
 /// Most memory that the commands between MULTI and EXEC take.

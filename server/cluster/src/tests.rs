@@ -113,6 +113,7 @@ async fn write(node: &ClusterNode, id: PartitionId, value: &str) -> bool {
                 scripts: false,
                 watch: None,
                 client: ClientId::NONE,
+                reply_bytes_max: None,
                 term_max: ANY_TERM,
                 done,
             });

@@ -18,6 +18,8 @@ use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Flags, KeySpec, Slot, slot_of};
 use larder_replication::partition::{ANY_TERM, OutcomeTracker, Partition, Refusal, Replies, SubBatchOutcome};
 use smallvec::SmallVec;
+use std::num::NonZeroU32;
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
@@ -55,6 +57,9 @@ pub struct EncodedBatch {
     pub is_brief: bool,
     /// Whether the lock queue has given it its turn.
     pub has_turn: bool,
+    /// The limit for the replies, if the commands only read. The read that would exceed it is *cut*: it and the later
+    /// ones get an empty reply, and have to be sent again.
+    pub reply_bytes_max: Option<NonZeroU32>,
     /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
     /// batch.
     pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
@@ -80,6 +85,7 @@ impl EncodedBatch {
             never_waits: false,
             is_brief: false,
             has_turn: false,
+            reply_bytes_max: None,
             keys: SmallVec::new(),
         }
     }
@@ -115,6 +121,15 @@ impl EncodedBatch {
         encoded_batch::scope(&self.bytes)
     }
 
+    /// The batch of the commands at these positions.
+    pub fn commands(&self, positions: Range<usize>) -> Self {
+        let mut reader = BatchReader::new(&self.bytes);
+        let mut length = |count| (0..count).filter_map(|_| Some(reader.next_command().ok()??.bytes)).sum::<usize>();
+        let start = length(positions.start);
+        let bytes = self.bytes.slice(start..start + length(positions.len()));
+        Self { bytes, count: positions.len() as u32, keys: SmallVec::new(), ..*self }
+    }
+
     /// The batch without the commands that are refused, and for each command whether it was left out.
     pub fn without(&self, is_refused: fn(&CommandSpec) -> bool) -> Result<(Self, Vec<bool>), BatchError> {
         let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
@@ -133,6 +148,16 @@ impl EncodedBatch {
         rest.bytes = bytes.freeze();
         Ok((rest, refused))
     }
+}
+
+/// The part of a limit for replies that goes to `some` of `all` reads. Their lengths vary, so it is a quarter at least.
+#[inline]
+pub fn part_of_limit(bytes: NonZeroU32, some: usize, all: usize) -> NonZeroU32 {
+    if some >= all {
+        return bytes;
+    }
+    let part = (u64::from(bytes.get()) * some as u64 / all as u64) as u32;
+    NonZeroU32::new(part.max(bytes.get() / 4)).unwrap_or(bytes)
 }
 
 /// An encoded batch, its partition, and the port on which its commands arrived.
@@ -212,6 +237,14 @@ pub enum Delivery {
     Dirty,
     /// Not executed, or the outcome is unknown.
     Failed(Failure),
+}
+
+impl Delivery {
+    /// Whether the read at this position was [cut](EncodedBatch::reply_bytes_max).
+    #[inline]
+    pub fn has_cut(&self, index: usize) -> bool {
+        matches!(self, Self::Applied(replies) if index < replies.len() && replies.get(index).is_empty())
+    }
 }
 
 /// Why there are no replies.

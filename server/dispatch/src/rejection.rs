@@ -1,6 +1,7 @@
 //! The errors that dispatch itself answers, in Redis's words.
 
 use crate::replies::BUSY;
+use larder_engine::client::registrations;
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{Args, ReplyBuffer, Slot};
 use std::io::Write;
@@ -77,6 +78,8 @@ pub enum Rejection {
     TooLarge,
     /// The replies of several partitions together are too long.
     ReplyTooLong,
+    /// The watched keys and subscriptions of this node's clients are at their limit.
+    TooManyWatches,
     /// The cursor is not a number.
     InvalidCursor,
     /// Another node sent a reply that cannot be read.
@@ -124,6 +127,7 @@ impl Rejection {
             Self::CrossSlot => "CROSSSLOT Keys in request don't hash to the same slot",
             Self::BadKeys => "ERR Number of keys can't be greater than number of args",
             Self::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.",
+            Self::TooManyWatches => registrations::TOO_MANY,
             Self::Busy => BUSY,
             Self::DiskFull => "MISCONF Errors writing to the AOF file: No space left on device",
             Self::TooFewReplicas => "NOREPLICAS Not enough good replicas to write.",

@@ -170,7 +170,7 @@ impl Dispatcher {
 
     /// Checks and decodes a request. The error is the outcome of a request that must not run.
     fn accept(&self, request: Forward, from: NodeNo) -> Result<AcceptedRequest, SubBatchOutcome> {
-        let Forward { partition, kind, batch, count, client, term_max, .. } = request;
+        let Forward { partition, kind, batch, count, client, term_max, reply_bytes_max, .. } = request;
         let Some(partition) = self.routes.partitions().get(partition.index()).cloned() else {
             return Err(SubBatchOutcome::Refused(Refusal::NoReplica));
         };
@@ -185,7 +185,7 @@ impl Dispatcher {
                 Ok(AcceptedRequest {
                     partition,
                     kind,
-                    batch: EncodedBatch { client, term_max: u64::from(term_max), ..batch },
+                    batch: EncodedBatch { client, term_max: u64::from(term_max), reply_bytes_max, ..batch },
                 })
             }
             Ok(_) => Err(unreadable(count, "the number of commands is not the one announced")),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, NodeNo, PartitionId};
 use larder_keyspace::key_map::{KeyMap, Place};
-use larder_keyspace::{Keyspace, WatchToken};
+use larder_keyspace::{Keyspace, Scope, WatchToken};
 use larder_protocol::Args;
 use larder_replication::partition::{Partition, PartitionGuard};
 use std::collections::BTreeSet;
@@ -23,11 +23,14 @@ pub struct WatchedKeys {
 }
 
 impl WatchedKeys {
-    /// Whether EXEC must be nil: a key has changed or expired.
-    pub fn is_dirty(&self, guard: &PartitionGuard<'_>, wall: UnixMs) -> bool {
-        let now = wall.max(guard.clock);
+    /// Whether EXEC must be nil: a key has changed or expired, or this replica would not have noticed. A watch stays
+    /// behind on a lagging sibling if the keys of a merge or split arrive here in a snapshot.
+    pub fn is_dirty(&self, guard: &PartitionGuard<'_>, scope: Scope, wall: UnixMs) -> bool {
+        let (keyspace, now) = (&guard.keyspace, wall.max(guard.clock));
+        let has_all_watches = keyspace.serves(scope) && !guard.has_uncommitted();
+        let is_missed = |key: &[u8]| has_all_watches && !keyspace.is_watched_with(key, &self.token);
         self.token.load(Ordering::Acquire)
-            || self.keys.iter().any(|(database, key)| guard.keyspace.is_expired_in(*database, key, now))
+            || self.keys().any(|(database, key)| keyspace.is_expired_in(database, key, now) || is_missed(key))
     }
 
     pub(crate) fn add(&mut self, keyspace: &mut Keyspace, database: DatabaseNo, keys: Args<'_>) {

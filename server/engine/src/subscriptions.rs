@@ -4,6 +4,7 @@ use crate::bus::message::{BusMessage, Message, Topic};
 use crate::bus::peers::{BusPeers, PendingAcks};
 use crate::client::Client;
 use crate::client::inbox::{Frame, SharedMessage, is_short};
+use crate::client::registrations::{Registrations, bytes_of};
 use crate::glob;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -12,8 +13,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Memory overhead per subscription.
-const SUBSCRIPTION_BYTES: usize = 256;
 /// Fan-out from which the system calls for sending dominate the cost of a message.
 const LARGE_FANOUT: usize = 16;
 
@@ -26,6 +25,8 @@ pub struct Subscriptions {
     /// By [`Topic`].
     names: RwLock<[HashMap<Bytes, Subscribers>; 3]>,
     bytes: Arc<AtomicUsize>,
+    /// The memory of the subscriptions themselves, and of watched keys.
+    pub registrations: Registrations,
     /// Number of subscriptions that can match keyspace notifications.
     for_key_events: AtomicUsize,
 }
@@ -61,7 +62,7 @@ impl Subscriptions {
         let mut names = self.names.write();
         let subscribers = names[topic as usize].entry(name.clone()).or_default();
         if subscribers.insert(client.id, Arc::clone(client)).is_none() {
-            self.bytes.fetch_add(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+            self.registrations.subscription_bytes.fetch_add(bytes_of(&name), Ordering::Relaxed);
             self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(&name)), Ordering::Release);
         }
         // Enqueued under the lock, so that the latest count arrives last.
@@ -73,7 +74,7 @@ impl Subscriptions {
         let names = &mut self.names.write()[topic as usize];
         let subscribers = names.get_mut(name)?;
         subscribers.remove(&client.id)?;
-        self.bytes.fetch_sub(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+        self.registrations.subscription_bytes.fetch_sub(bytes_of(name), Ordering::Relaxed);
         self.for_key_events.fetch_sub(usize::from(topic.may_get_key_events(name)), Ordering::Release);
         let number = subscribers.len() as u32;
         if number == 0 {
@@ -117,7 +118,7 @@ impl Subscriptions {
         self.counts() == [0; 3]
     }
 
-    /// Memory that subscriptions and waiting messages take.
+    /// Memory that waiting messages take.
     pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }

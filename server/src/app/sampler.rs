@@ -44,8 +44,8 @@ fn limit_clients(node: &Node) {
     clients.scripts.idle_bytes_max.store(working.allowance(WorkingKind::Interpreters).unwrap_or(usize::MAX), Relaxed);
     clients.tracking.bytes_max.store(working.share / 2, Relaxed);
     let allowance = working.allowance(WorkingKind::Clients);
-    clients.replies.allowance_bytes.store(allowance.unwrap_or(0), Relaxed);
-    clients.replies.divide_among(clients.len());
+    let limit = clients.replies.bytes_max() as usize;
+    clients.replies.credit.set_bytes(allowance.filter(|_| limit > 0).map(|bytes| bytes.min(working.share).max(limit)));
     allowance.into_iter().for_each(|bytes| larder_frontend::net::shed_subscribers(node, bytes));
 }
 

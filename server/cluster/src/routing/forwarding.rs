@@ -11,9 +11,12 @@ use larder_keyspace::transactions::TransactionId;
 use larder_peer::Body;
 use larder_replication::partition::{Lookups, Refusal, Replies, SubBatchOutcome};
 use larder_replication::raft::codec::{Malformed, Reader, WriteMessage};
+use std::num::NonZeroU32;
 
 /// Upper bound of the size of an encoded request without its commands.
 const REQUEST_BYTES: usize = 80;
+/// The kind of a request with a limit for its replies.
+const LIMITED_RUN: u8 = 24;
 
 impl Body for Forward {
     fn size_hint(&self) -> usize {
@@ -60,6 +63,7 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
         ForwardKind::Snapshot { step: SnapshotStep::OpenLocked, .. } => (21, 0),
         ForwardKind::Snapshot { step: SnapshotStep::OpenMerged, .. } => (22, 0),
         ForwardKind::Snapshot { step: SnapshotStep::Read(part), .. } => (23, part),
+        ForwardKind::Run if request.reply_bytes_max.is_some() => (LIMITED_RUN, request.client.0),
         ForwardKind::Run => (0, request.client.0),
         ForwardKind::Watch { session } => (1, session),
         ForwardKind::Unwatch { session } => (2, session),
@@ -70,6 +74,9 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     };
     out.put_u8(kind);
     out.put_u64_le(session);
+    if let (LIMITED_RUN, Some(bytes)) = (kind, request.reply_bytes_max) {
+        out.put_u32_le(bytes.get());
+    }
     if let ForwardKind::ReplicaManager { replicas, .. } = request.kind {
         out.put_u32_le(replicas);
     }
@@ -120,9 +127,10 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let partition = PartitionId(reader.u16()?);
     let kind = reader.u8()?;
     let session = reader.u64()?;
-    let client = if matches!(kind, 0 | 3 | 7 | 8) { ClientId(session) } else { ClientId::NONE };
+    let client = if matches!(kind, 0 | 3 | 7 | 8 | LIMITED_RUN) { ClientId(session) } else { ClientId::NONE };
+    let reply_bytes_max = if kind == LIMITED_RUN { NonZeroU32::new(reader.u32()?) } else { None };
     let kind = match kind {
-        0 | 7 => ForwardKind::Run,
+        0 | 7 | LIMITED_RUN => ForwardKind::Run,
         1 => ForwardKind::Watch { session },
         2 => ForwardKind::Unwatch { session },
         3 | 8 => ForwardKind::Exec { session },
@@ -151,7 +159,17 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let count = reader.u32()?;
     let term_max = reader.u32()?;
     let batch = reader.bytes()?;
-    Ok(Forward { partition, kind, batch, count, client, term_max, request_id: None, only_reads: false })
+    Ok(Forward {
+        partition,
+        kind,
+        batch,
+        count,
+        client,
+        term_max,
+        request_id: None,
+        only_reads: false,
+        reply_bytes_max,
+    })
 }
 
 /// A timeout in milliseconds; `None` if there is no limit.
@@ -296,6 +314,12 @@ mod tests {
                 (PartitionId(7), kind, &b"xyz"[..], 3, 9)
             );
         }
+        let (run, reply_bytes_max) =
+            (Forward::new(PartitionId(7), ForwardKind::Run, "x".into(), 1), NonZeroU32::new(5));
+        let limited = encode_request(&Forward { client: ClientId(2), term_max: 9, reply_bytes_max, ..run });
+        assert_eq!(limited[..], *b"\x07\0\x18\x02\0\0\0\0\0\0\0\x05\0\0\0\x01\0\0\0\x09\0\0\0\x01\0\0\0x");
+        let back = decode_request(limited).unwrap();
+        assert_eq!((back.kind, back.client, back.reply_bytes_max), (ForwardKind::Run, ClientId(2), reply_bytes_max));
         let replies = Replies {
             bytes: Bytes::from_static(b"+OK\r\n:1\r\n"),
             ends: smallvec::smallvec![5, 9],

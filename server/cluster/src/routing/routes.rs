@@ -14,6 +14,7 @@ use larder_metadata::MetadataPort;
 use larder_persist::wal::Wal;
 use larder_replication::partition::{OutcomeTracker, Partition, PartitionTable, Role};
 use parking_lot::RwLock;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
@@ -38,6 +39,10 @@ pub struct Forward {
     pub request_id: Option<RequestId>,
     /// Whether the commands are known to change nothing. It is not sent.
     pub only_reads: bool,
+    /// The limit for the replies to reads, from [`FeatureLevel::REPLY_LIMITS`] on. Those beyond it stay empty.
+    ///
+    /// [`FeatureLevel::REPLY_LIMITS`]: larder_base::feature_level::FeatureLevel::REPLY_LIMITS
+    pub reply_bytes_max: Option<NonZeroU32>,
 }
 
 impl Forward {
@@ -52,6 +57,7 @@ impl Forward {
             term_max: u32::MAX,
             request_id: None,
             only_reads: false,
+            reply_bytes_max: None,
         }
     }
 

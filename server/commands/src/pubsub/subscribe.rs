@@ -4,7 +4,7 @@ use super::BASE;
 use crate::server::sentinel;
 use larder_engine::bus::message::Topic;
 use larder_engine::bus::peers::PendingAcks;
-use larder_engine::client::PortKind;
+use larder_engine::client::{PortKind, registrations};
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::Channels;
@@ -58,6 +58,9 @@ fn subscribe(
 ) -> Result<Flow, CommandError> {
     let (client, clients) = (&context.session.client, context.node.clients());
     let (word, mut confirmations) = (format!("{}subscribe", prefix(topic)), ReplyBuffer::new(reply.version()));
+    let is_new = |name: &&[u8]| client.inbox().is_none_or(|inbox| !inbox.has(topic, name));
+    let bytes = args.from(1).iter().filter(is_new).map(registrations::bytes_of).sum();
+    clients.subscriptions.registrations.admit(bytes, client, context.node.settings().live())?;
     let mut pending = PendingAcks::default();
     if context.session.port == PortKind::Cluster && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
         client.open_inbox().follow_led_partitions(&context.node.topology());

@@ -9,7 +9,7 @@
 //! ```
 
 use super::{Coordinator, Request};
-use crate::batch::{Delivery, Failure, RoutedBatch, Submission};
+use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch, Submission};
 use crate::clock::ClockReading;
 use crate::rejection::Rejection;
 use crate::replies::{every_reply, replies_of};
@@ -55,7 +55,7 @@ impl Coordinator {
     /// Runs the commands of a refused batch in order, wherever their keys are now.
     async fn reroute(&self, routed: &RoutedBatch) -> Delivery {
         match routed.whole || self.router.routes.is_single_partition() {
-            true => self.transact(Request::new(&routed.batch)).await,
+            true => self.transact(Request::new(&EncodedBatch { reply_bytes_max: None, ..routed.batch.clone() })).await,
             false => Delivery::Applied(self.transact_each(routed, 0).await),
         }
     }

@@ -294,7 +294,7 @@ impl Coordinator {
     pub(super) async fn read_partitioned(
         &self,
         split: &Partitioned,
-        is_expensive: bool,
+        request: Request<'_>,
     ) -> Result<Option<Replies>, AbortReason> {
         let reads = split.parts.iter().map(|(partition, part)| {
             // With room for AGE, which repeats the keys.
@@ -302,7 +302,11 @@ impl Coordinator {
             commands.extend_from_slice(&part.commands);
             Read { partition: *partition, commands, database: part.database, keys: &part.keys }
         });
-        let Some(all) = self.read_validated(reads.collect(), is_expensive).await? else { return Ok(None) };
+        let Some(all) =
+            self.read_validated(reads.collect(), request.is_expensive, request.batch.reply_bytes_max).await?
+        else {
+            return Ok(None);
+        };
         let parts = split.parts.keys().copied().zip(all).collect();
         split.answer(&parts, &[]).map(Some).ok_or(AbortReason::Failed(Failure::TooLarge))
     }
@@ -320,7 +324,7 @@ impl Coordinator {
             && request.watches.is_empty()
             && (history.is_disk_full || is_in_one_database())
             && !std::mem::replace(&mut history.has_read, true)
-            && let Some(replies) = self.read_partitioned(split, request.is_expensive).await?
+            && let Some(replies) = self.read_partitioned(split, request).await?
         {
             return Ok((replies, false));
         }

@@ -27,7 +27,7 @@ impl Coordinator {
     pub async fn read_together(&self, batch: &EncodedBatch) -> Option<Replies> {
         let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
         let split = Partitioned::merging_mgets(&map, Request::new(batch))?;
-        let replies = self.read_partitioned(&split, false).await.ok()??;
+        let replies = self.read_partitioned(&split, Request::new(batch)).await.ok()??;
         if split.has_failed_mget(&replies) {
             return None;
         }

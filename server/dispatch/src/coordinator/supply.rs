@@ -295,7 +295,7 @@ impl Validating {
             database: read.database,
             keys: &read.keys,
         });
-        let all = match coordinator.read_validated(reads.collect(), false).await {
+        let all = match coordinator.read_validated(reads.collect(), false, None).await {
             Err(_) if demand.anticipates() => None,
             result => result?,
         };

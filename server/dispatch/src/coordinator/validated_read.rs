@@ -5,7 +5,7 @@
 //! round checks that the keys are still unchanged.
 
 use super::Coordinator;
-use crate::batch::{Delivery, Failure, RoutedBatch, own_keys};
+use crate::batch::{Delivery, Failure, RoutedBatch, own_keys, part_of_limit};
 use crate::commit::AbortReason;
 use crate::replies::{is_busy, reply_at};
 use bytes::{Bytes, BytesMut};
@@ -16,6 +16,7 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::reads::{AGE, read_age};
 use larder_keyspace::Age;
 use larder_replication::partition::Replies;
+use std::num::NonZeroU32;
 
 /// How often the values are read before the caller takes locks.
 const READS_MAX: usize = 2;
@@ -31,10 +32,12 @@ pub struct Read<'a> {
 impl Coordinator {
     /// The replies to each read and to the AGE of its keys, all as of one instant. `None` if keys keep changing.
     /// Expensive reads are made one after the other, so that they can stop once their replies are too long.
+    /// It fails with [`Failure::ReplyTooLong`] also if a read exceeds its part of `reply_bytes_max`.
     pub(crate) async fn read_validated(
         &self,
         mut reads: Vec<Read<'_>>,
         is_expensive: bool,
+        reply_bytes_max: Option<NonZeroU32>,
     ) -> Result<Option<Vec<Vec<Bytes>>>, AbortReason> {
         let with_age = |read: &Read<'_>, mut bytes: BytesMut| {
             encoded_batch::encode_words(
@@ -45,9 +48,12 @@ impl Coordinator {
             );
             self.router.step(read.partition, bytes, ClientId::NONE)
         };
+        let keys = reads.iter().map(|read| read.keys.len()).sum();
         let steps = reads.iter_mut().map(|read| {
             let commands = std::mem::take(&mut read.commands);
-            with_age(read, commands)
+            let mut step = with_age(read, commands);
+            step.batch.reply_bytes_max = reply_bytes_max.map(|bytes| part_of_limit(bytes, read.keys.len(), keys));
+            step
         });
         let steps: Vec<_> = steps.collect();
         for round in 0..READS_MAX {

@@ -122,6 +122,7 @@ pub async fn serve(partition: &Partition, fence: Fence, marker: Option<RequestId
         scripts: false,
         watch: None,
         client: ClientId::NONE,
+        reply_bytes_max: None,
         term_max,
         done,
     });

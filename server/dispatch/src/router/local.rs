@@ -28,6 +28,7 @@ use larder_replication::partition::{
     SubBatchOutcome, lock_queue,
 };
 use larder_telemetry::Timing;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{SemaphorePermit, oneshot};
@@ -97,7 +98,8 @@ impl EncodedBatch {
     /// Runs its commands, which were inspected before, under the lock of their partition.
     ///
     /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any
-    /// reply, a command whose reply exceeds the [`ReplyBudget`] is answered with an error instead.
+    /// reply, a command whose reply exceeds the [`ReplyBudget`] is answered with an error instead. If the batch's own
+    /// limit is lower, the reads beyond that are cut.
     fn run(
         &self,
         state: &mut impl LockedState,
@@ -114,6 +116,7 @@ impl EncodedBatch {
             state.keyspace.prefetch_items(keys.clone().flatten().take(32));
         }
         let (mut budget, mut skips_rest) = (ReplyBudget::new(state.reply_bytes_max()), false);
+        let cut_at = self.limit_of_reads().map_or(usize::MAX, |bytes| bytes.get() as usize);
         while let Ok(Some(command)) = reader.next_command_inlined() {
             if RequestId::read(command.spec, command.args).is_some() {
                 continue;
@@ -127,19 +130,25 @@ impl EncodedBatch {
                     let (spec, mark) = (command.spec, out.len());
                     budget.begin(command.continues);
                     let bytes = reply_max.saturating_sub(mark).min(budget.bytes_for(spec, handler.1));
-                    let limit =
-                        if reply_max < REPLY_BYTES_MAX { ReplyLimit::Abandon(bytes) } else { ReplyLimit::Fail(bytes) };
+                    let room = cut_at.saturating_sub(mark);
+                    let limit = match room < bytes || reply_max < REPLY_BYTES_MAX {
+                        true => ReplyLimit::Abandon(bytes.min(room)),
+                        false => ReplyLimit::Fail(bytes),
+                    };
                     let invocation =
                         now.invocation(Caller::Batch { is_full: self.is_full }, self.client, command.options, seed);
                     let data = DataCommand { spec, handler, args: command.args, key_hash };
                     let execution = state.execute(data, invocation, limit, Some(timing), &mut out);
-                    ran += execution.outcome;
-                    skips_rest = execution.outcome.rolled_back;
-                    budget.spend(out.len() - mark);
-                    replies.note(replies.len(), spec, execution.outcome, execution.slow_us);
-                    if execution.is_abandoned {
+                    let is_cut = execution.outcome.cut && room < bytes;
+                    if !is_cut {
+                        ran += execution.outcome;
+                        replies.note(replies.len(), spec, execution.outcome, execution.slow_us);
+                    }
+                    if execution.is_abandoned && !is_cut {
                         return None;
                     }
+                    skips_rest = execution.outcome.rolled_back || is_cut;
+                    budget.spend(out.len() - mark);
                     now.pass(command.args.len());
                 }
                 None => out.error("ERR this command does not work on data"),
@@ -148,6 +157,12 @@ impl EncodedBatch {
         }
         replies.bytes = out.take();
         Some((replies, ran))
+    }
+
+    /// Another node may send a limit with any commands, but only reads can be cut.
+    #[inline]
+    fn limit_of_reads(&self) -> Option<NonZeroU32> {
+        if self.writes || self.scripts { None } else { self.reply_bytes_max }
     }
 
     /// The arguments of KEYS, if that is the batch's only command.
@@ -184,7 +199,7 @@ impl Router {
         }
         let Some(mut guard) = partition.enter() else { return Submission::Busy };
         // Check the watch before the role, since a change of role makes EXEC nil.
-        if watched.is_some_and(|watched| watched.is_dirty(&guard, now.wall())) {
+        if watched.is_some_and(|watched| watched.is_dirty(&guard, batch.scope(), now.wall())) {
             return Submission::Now(SubBatchOutcome::Dirty);
         }
         if matches!(guard.role, Role::Solo | Role::Leader) && !partition.has_node_lease(now.boot_ns) {
@@ -230,8 +245,8 @@ impl Router {
         let watch =
             watched.map(|watched| watched.token.clone()).or_else(|| batch.ordered_epoch.map(|_| Arc::default()));
         let (client, term_max, grows, scripts) = (batch.client, batch.term_max, batch.denyoom, batch.scripts);
-        let (encoded, count) = (batch.bytes.clone(), batch.count);
-        propose(partition, SubBatch { encoded, count, grows, scripts, watch, client, term_max, done });
+        let (encoded, count, reply_bytes_max) = (batch.bytes.clone(), batch.count, batch.limit_of_reads());
+        propose(partition, SubBatch { encoded, count, grows, scripts, watch, client, reply_bytes_max, term_max, done });
         Submission::Later(outcome)
     }
 

@@ -31,6 +31,7 @@ use larder_protocol::{ReplyBuffer, Slot};
 use larder_replication::partition::Partition;
 use larder_telemetry::Stats;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use tokio::sync::oneshot;
 
 /// Knows where partitions are led. It never moves a command to another partition: that is up to the coordinator.
@@ -44,6 +45,7 @@ pub struct Router {
     pub(crate) liveness: Liveness,
     /// Held for reading by a command on all partitions, and for writing while the mode changes.
     pub mode_lock: tokio::sync::RwLock<()>,
+    has_reply_limits: AtomicBool,
     seed: u64,
     seeds: Counter,
 }
@@ -67,6 +69,7 @@ impl Router {
             outcomes,
             liveness,
             mode_lock: Default::default(),
+            has_reply_limits: false.into(),
             seed,
             seeds: Counter::default(),
         }

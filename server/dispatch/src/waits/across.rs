@@ -179,7 +179,7 @@ impl Waits {
             numbers.iter().for_each(|number| command.encode_await(&mut commands, &keys, &[*number], Scope::OwnOnly));
             Read { partition: *partition, commands, database: command.options.database, keys: names }
         });
-        match self.coordinator.read_validated(reads.collect(), false).await {
+        match self.coordinator.read_validated(reads.collect(), false, None).await {
             Ok(Some(all)) => {
                 let replies = partitions.values().zip(all).flat_map(|(numbers, replies)| numbers.iter().zip(replies));
                 Ok(replies.filter(|(_, reply)| !is_null(reply)).map(|(number, _)| *number).min())

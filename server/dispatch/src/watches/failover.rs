@@ -14,6 +14,7 @@ use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::transactions::WATCH;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_keyspace::Scope;
 use larder_replication::partition::{Partition, Refusal, Role, SubBatchOutcome};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +65,7 @@ impl Watches {
         match self.watch_at(leader, partition, watched, session).await {
             SubBatchOutcome::Applied(replies) => match LeaderPosition::read(&replies) {
                 Some(LeaderPosition::At { term, index }) => {
-                    if self.is_unchanged(partition, term, index, watched).await {
+                    if self.is_unchanged(partition, term, index, watched, batch.scope()).await {
                         let kind = ForwardKind::Exec { session };
                         let term_max = u32::try_from(batch.term_max).unwrap_or(u32::MAX);
                         let request = Forward::new(partition.id(), kind, batch.bytes.clone(), batch.count);
@@ -104,7 +105,14 @@ impl Watches {
     }
 
     /// Waits until the local replica has applied an entry, and returns whether no watched key has changed until then.
-    async fn is_unchanged(&self, partition: &Partition, term: u64, index: u64, watched: &WatchedKeys) -> bool {
+    async fn is_unchanged(
+        &self,
+        partition: &Partition,
+        term: u64,
+        index: u64,
+        watched: &WatchedKeys,
+        scope: Scope,
+    ) -> bool {
         for _ in 0..POLLS_MAX {
             // Another generation of the group restarts its numbering, and may have the same numbers; but not with the
             // same leader in the same term.
@@ -113,7 +121,7 @@ impl Watches {
                 |_| false,
             );
             if caught_up || planted(Bug::WatchesDoNotFollow) {
-                return !watched.is_dirty(&partition.locked().await, self.router.now().wall());
+                return !watched.is_dirty(&partition.locked().await, scope, self.router.now().wall());
             }
             (self.router.env.sleep)(POLL_PAUSE).await;
         }

@@ -4,8 +4,8 @@
 //! charged and released immediately: if the release were noticed a second late, a long command would count in addition
 //! to the value that it stored, and too many items would be evicted.
 
+use super::reply_credit::CreditPool;
 use larder_base::clock;
-use larder_base::limits::FORWARDED_REPLY_BYTES;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub enum ClientMemoryKind {
 }
 
 /// The buffer sizes of one client, by kind. Only the client's own task changes them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ClientMemory {
     bytes: [AtomicU64; 3],
     /// Number of chunks that hold the waiting replies.
@@ -42,9 +42,16 @@ pub struct ClientMemory {
     replies: Arc<WaitingReplies>,
 }
 
+impl Default for ClientMemory {
+    fn default() -> Self {
+        Self::new(Arc::default(), Arc::default())
+    }
+}
+
 impl ClientMemory {
     /// Creates an empty account. `large_bytes` and `replies` are shared by all clients of a node.
     pub fn new(large_bytes: Arc<AtomicUsize>, replies: Arc<WaitingReplies>) -> Self {
+        replies.credit.connections.fetch_add(1, Relaxed);
         let (bytes, reply_chunks, taken_ns) = Default::default();
         Self { bytes, reply_chunks, taken_ns, large_bytes, replies }
     }
@@ -112,6 +119,7 @@ impl Drop for ClientMemory {
         self.set(ClientMemoryKind::Query, 0);
         self.set(ClientMemoryKind::Queued, 0);
         self.set_replies(0, 0, false);
+        self.replies.credit.connections.fetch_sub(1, Relaxed);
     }
 }
 
@@ -121,17 +129,18 @@ pub struct WaitingReplies {
     bytes: AtomicU64,
     /// 0: no limit.
     bytes_max: AtomicU64,
-    /// The working memory for all connections, and each one's part of it; 0 without `maxmemory`.
-    pub allowance_bytes: AtomicUsize,
-    part_bytes: AtomicUsize,
+    /// Limits the replies that are being built, or are on their way from other nodes.
+    pub credit: CreditPool,
 }
 
 impl WaitingReplies {
+    #[inline]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
 
     /// The limit; 0 means none.
+    #[inline]
     pub fn bytes_max(&self) -> u64 {
         self.bytes_max.load(Relaxed)
     }
@@ -140,20 +149,8 @@ impl WaitingReplies {
         self.bytes_max.store(bytes, Relaxed);
     }
 
-    pub fn divide_among(&self, connections: usize) {
-        self.part_bytes.store(self.allowance_bytes.load(Relaxed).div_ceil(connections.max(1)), Relaxed);
-    }
-
-    /// About how many bytes of replies a connection may ask other nodes for at once. If its client has stopped reading,
-    /// they all stay here.
-    pub fn forwarded_bytes_max(&self) -> usize {
-        match self.part_bytes.load(Relaxed) {
-            0 => FORWARDED_REPLY_BYTES,
-            bytes => bytes.clamp(LARGE_BYTES as usize, FORWARDED_REPLY_BYTES),
-        }
-    }
-
     /// By how much the replies exceed the limit.
+    #[inline]
     pub fn excess_bytes(&self) -> u64 {
         match self.bytes_max() {
             0 => 0,

@@ -186,7 +186,7 @@ impl Inbox {
     }
 
     /// Whether it has this subscription.
-    pub(crate) fn has(&self, topic: Topic, name: &[u8]) -> bool {
+    pub fn has(&self, topic: Topic, name: &[u8]) -> bool {
         self.names.lock()[topic as usize].contains(name)
     }
 

@@ -7,7 +7,9 @@ pub mod inbox;
 pub mod logged_commands;
 pub mod monitors;
 pub mod pause;
+pub mod registrations;
 pub mod registry;
+pub mod reply_credit;
 pub mod reply_mode;
 
 use crate::acl::{Call, User};
@@ -41,6 +43,8 @@ pub struct Client {
     /// Boot time of the last command.
     pub last_active_boot_ms: AtomicU64,
     pub memory: ClientMemory,
+    /// Where its executor leaves replies for its connection to send, in the middle of a batch.
+    pub early_replies: Mutex<Option<Box<reply_credit::EarlyReplies>>>,
     /// Number of executed commands.
     pub commands: AtomicU64,
     /// Queued commands of MULTI plus 1, or 0 outside of it.
@@ -171,6 +175,7 @@ impl Client {
             commands: AtomicU64::new(0),
             multi: AtomicU64::new(0),
             watching: AtomicU64::new(0),
+            early_replies: Mutex::default(),
             resp: AtomicU64::new(2),
             database: AtomicU16::new(0),
             no_evict: AtomicBool::new(false),

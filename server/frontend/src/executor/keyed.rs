@@ -3,6 +3,7 @@
 use super::gates::{self, Candidate};
 use super::pending::ReplyPart;
 use super::prefetch::PrefetchedCommand;
+use super::runner::reply_window::Round;
 use super::{ClientExecutor, Next, Prerequisite};
 use bytes::Bytes;
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -11,7 +12,7 @@ use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_engine::client::monitors;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_engine::exec::invocation::{Caller, DataCommand};
 use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
@@ -111,7 +112,7 @@ impl ClientExecutor {
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
         let (mut command, options) = (KeyedCommand { entry, place, data }, self.runner.options());
         // Replies behind a placeholder are moved when it is filled, so they must be whole.
-        out.allow_sharing(self.shares_values && self.outstanding.pending.is_empty());
+        out.allow_sharing(self.is_streamed && self.outstanding.pending.is_empty());
         loop {
             let (partition, role) = match self.lock_and_run(&mut command, options, rest, out) {
                 HoldEnd::Continues => continue,
@@ -205,7 +206,7 @@ impl ClientExecutor {
         let (entry, writes, id) = (command.entry, !Mode::IS_SHARED && command.data.handler.1, command.place.partition);
         let partition = self.runner.dispatcher.partition(id);
         let mut guard = Mode::lock(partition, options.database)?;
-        let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
+        let (limit, mut arguments_left) = (self.runner.reply_limit(writes), HOLD_ARGUMENTS_MAX);
         loop {
             let args = command.data.args;
             if let Some(hash) = command.data.key_hash {
@@ -227,7 +228,11 @@ impl ClientExecutor {
             if execution.is_abandoned && Mode::IS_SHARED {
                 return None;
             } else if execution.is_abandoned {
-                self.outstanding.abandoned(execution.outcome.cut, limit.bytes());
+                if execution.outcome.cut {
+                    // The reply is longer than that, and is sent before the next command runs.
+                    let pool = &self.runner.dispatcher.node.clients().replies.credit;
+                    self.runner.window.learn(pool, Round::Reads, 1, limit.bytes().saturating_mul(2));
+                }
                 break;
             }
             self.runner.log_timed_command(execution.slow_us, entry, args, out.total_len() - total);
@@ -273,7 +278,7 @@ impl ClientExecutor {
     /// Whether a command needs no flush before it, whatever its partition.
     #[inline]
     fn may_pass_pending(&self, entry: &CommandEntry) -> bool {
-        let (pending, limit) = (&self.outstanding.pending, self.outstanding.pipeline_limit.commands());
+        let (pending, limit) = (&self.outstanding.pending, self.runner.window.commands());
         pending.placeholders.len() < limit
             && !(pending.has_tentative_script || entry.spec.runs_scripts)
             && pending.shared_until.is_none()

@@ -17,13 +17,13 @@
 mod admission;
 mod barrier;
 mod blocking;
+mod cut_reads;
 mod gates;
 mod keyed;
 mod meter;
 mod outstanding;
 mod pending;
 mod pieces;
-mod pipeline_limit;
 mod prefetch;
 mod runner;
 mod sampling;
@@ -43,6 +43,8 @@ use larder_base::planted::{Bug, planted};
 use larder_commands::scripting::eval::unknown_digest;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::arguments::Commands;
+use larder_engine::client::reply_credit::Credit;
+use larder_engine::exec::cost;
 use larder_engine::node::session::Session;
 use larder_engine::scripting::propagation;
 use larder_engine::services::access;
@@ -79,7 +81,8 @@ pub struct ClientExecutor {
     outstanding: Outstanding,
     last: Option<&'static CommandEntry>,
     closing: bool,
-    shares_values: bool,
+    /// See [`ClientExecutor::streamed`].
+    is_streamed: bool,
 }
 
 /// Results of the steps taken before retrying a command, by its position in the batch.
@@ -122,9 +125,7 @@ enum Prerequisite {
 
 impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
-        let (seed, clients) = (dispatcher.router.next_seed(), dispatcher.node.clients());
-        clients.replies.divide_among(clients.len());
-        let pipeline_limit = pipeline_limit::PipelineLimit::first(clients.replies.forwarded_bytes_max());
+        let seed = dispatcher.router.next_seed();
         Self {
             runner: Runner::new(dispatcher, session, seed),
             lookup: Lookup::for_clients(),
@@ -135,18 +136,25 @@ impl ClientExecutor {
             prefetcher: Prefetcher::default(),
             sampler: Sampler::new(seed),
             retry: RetryState::default(),
-            outstanding: Outstanding { pipeline_limit, ..Outstanding::default() },
+            outstanding: Outstanding::default(),
             last: None,
             closing: false,
-            shares_values: false,
+            is_streamed: false,
         }
     }
 
-    /// Lets replies share long values with their items. The caller must read the output as
-    /// [`ReplyBuffer::allow_sharing`] says.
-    pub fn sharing_values(mut self) -> Self {
-        self.shares_values = true;
+    /// For a caller that sends the output as it is. Replies share long values with their items, so it must read the
+    /// output as [`ReplyBuffer::allow_sharing`] says. Whenever a batch is pending, it must send the client's
+    /// `early_replies`, and after a batch it must [take the credit](ClientExecutor::take_credit).
+    pub fn streamed(mut self) -> Self {
+        self.is_streamed = true;
         self
+    }
+
+    /// The credit for the replies of the last batch, to be held until they are written.
+    #[inline]
+    pub fn take_credit(&mut self) -> Option<Box<Credit>> {
+        self.runner.window.credit.take()
     }
 
     pub fn session(&self) -> &Session {
@@ -193,6 +201,7 @@ impl ClientExecutor {
     /// read here.
     pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
         self.begin_batch(input.len());
+        self.runner.window.is_pipelined = batch.len() > 1;
         let mut rest = Cursor { input, batch, at: from };
         while rest.at < batch.len()
             && !self.closing
@@ -212,7 +221,7 @@ impl ClientExecutor {
                         out.truncate(mark);
                     }
                     self.end_command(mark, out);
-                    if self.outstanding.pending.placeholders.len() >= self.outstanding.pipeline_limit.commands() {
+                    if self.outstanding.pending.placeholders.len() >= self.runner.window.commands() {
                         Box::pin(self.flush(out)).await;
                     }
                 }
@@ -273,6 +282,11 @@ impl ClientExecutor {
         self.retry = RetryState::default();
         let clients = self.runner.dispatcher.node.clients();
         self.runner.cached.scripts_run = clients.scripts.running.may_be_busy();
+        self.runner.cached.read_bytes_max = if clients.replies.excess_bytes() == 0 {
+            cost::REPLY_BYTES_MAX
+        } else {
+            clients.replies.credit.room_bytes()
+        };
         self.runner.logging = Logging::wanted(clients, bytes);
         if clients.access.version() != self.runner.session.users_version {
             self.renew_user();
@@ -282,6 +296,9 @@ impl ClientExecutor {
 
     fn end_batch(&mut self, commands: usize) {
         self.runner.meter.stop();
+        if !self.is_streamed {
+            self.runner.window.credit = None;
+        }
         let client = &self.runner.session.client;
         client.commands.fetch_add(commands as u64, Ordering::Relaxed);
         client.last_active_boot_ms.store(self.runner.cached.now.boot_ms(), Ordering::Relaxed);

@@ -3,10 +3,10 @@
 use super::keyed::Cursor;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pieces::{deliver_pieces, is_divisible};
-use super::pipeline_limit::PipelineLimit;
 use super::runner::redirection;
+use super::runner::reply_window::Round;
 use super::shared_writes::Sharing;
-use super::{ClientExecutor, meter};
+use super::{ClientExecutor, cut_reads, meter};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_dispatch::Dispatcher;
@@ -34,20 +34,10 @@ pub(super) struct Outstanding {
     /// Deferred replies of consecutive commands with the same name. Later output waits for them. As for
     /// [`Parked`](super::blocking::Parked), the mutexes are never contended.
     pub deferred: Vec<Mutex<BoxFuture<'static, Bytes>>>,
-    /// The pipeline limit.
-    pub pipeline_limit: PipelineLimit,
     pub sharing: Sharing,
 }
 
 impl Outstanding {
-    /// Notes an abandoned command. If its reply was cut at `bytes`, that reply is sent before the next command runs.
-    #[cold]
-    pub fn abandoned(&mut self, is_cut: bool, bytes: usize) {
-        if is_cut {
-            self.pipeline_limit.learn(1, bytes, larder_base::limits::FORWARDED_REPLY_BYTES);
-        }
-    }
-
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty() && self.deferred.is_empty()
     }
@@ -94,16 +84,21 @@ impl ClientExecutor {
             std::mem::take(&mut self.outstanding.pending);
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
-        let dispatcher = &self.runner.dispatcher;
-        let routed_batches: Vec<RoutedBatch> = sub_batches
-            .into_iter()
-            .zip(&pieces)
-            .map(|(sub_batch, pieces)| self.route(sub_batch, !pieces.is_empty()))
-            .collect();
+        let (dispatcher, commands) = (&self.runner.dispatcher, placeholders.len());
+        let route = |(sub_batch, pieces): (_, &Vec<Piece>)| self.route(sub_batch, !pieces.is_empty());
+        let mut routed_batches: Vec<RoutedBatch> = sub_batches.into_iter().zip(&pieces).map(route).collect();
+        // A read that is cut runs later. So it must not be part of a transaction, or precede a write to its key.
+        let may_cut = |it: &RoutedBatch| !(it.batch.writes || it.batch.scripts || it.whole || shared_until.is_some());
+        let round = if routed_batches.iter().all(may_cut) { Round::Reads } else { Round::Writes };
+        let pool = &dispatcher.node.clients().replies.credit;
+        let room = self.runner.window.open(pool, &dispatcher.env, round, commands).await;
+        for RoutedBatch { batch, .. } in routed_batches.iter_mut().filter(|routed| may_cut(routed)) {
+            batch.reply_bytes_max = room.limit(batch.count as usize, commands);
+        }
         let writes = routed_batches.iter().any(|routed| routed.batch.writes);
         let is_held = || routed_batches.iter().any(|routed| dispatcher.router.is_held_by_pause(&routed.batch));
         let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
-        if let Some((_, true)) = in_flight {
+        if matches!(in_flight, Some((_, true))) || self.runner.window.credit.is_some() {
             self.runner.cached.now = dispatcher.now();
         }
         let (independent, shared) = routed_batches.split_at(routed_batches.len() - usize::from(shared_until.is_some()));
@@ -122,37 +117,44 @@ impl ClientExecutor {
             }
         }
         drop(in_flight);
-        self.log_delivered(&routed_batches, &delivered, &placeholders);
-        self.answer_delivered(placeholders, delivered, out).await;
-        self.resume();
-    }
-
-    async fn answer_delivered(
-        &mut self,
-        placeholders: Vec<ReplyPlaceholder>,
-        mut delivered: Vec<Delivery>,
-        out: &mut ReplyBuffer,
-    ) {
+        let mut cut = 0;
+        for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(&delivered).enumerate() {
+            self.log_delivered(sub_batch, routed, delivered, &placeholders);
+            cut += (0..routed.batch.count as usize).rev().take_while(|index| delivered.has_cut(*index)).count();
+        }
         if !self.runner.unshown.is_empty() {
             self.runner.show_delivered(&placeholders, &delivered);
         }
-        let reply_bytes = delivered.iter().map(|delivered| match delivered {
-            Delivery::Applied(replies) => replies.bytes.len(),
-            Delivery::Dirty | Delivery::Failed(_) => 0,
-        });
-        let reply_bytes = reply_bytes.sum();
-        let bytes_max = self.runner.dispatcher.node.clients().replies.forwarded_bytes_max();
-        self.outstanding.pipeline_limit.learn(placeholders.len(), reply_bytes, bytes_max);
+        if cut < commands {
+            let pool = &self.runner.dispatcher.node.clients().replies.credit;
+            self.runner.window.learn(pool, round, commands - cut, reply_bytes(&delivered));
+        }
+        match cut {
+            0 => drop(self.answer_delivered(placeholders, delivered, out).await),
+            _ => Box::pin(cut_reads::answer(self, routed_batches, placeholders, delivered, out)).await,
+        }
+        self.resume();
+    }
+
+    /// Fills in the placeholders, and gives the deliveries back.
+    pub(super) async fn answer_delivered(
+        &self,
+        placeholders: Vec<ReplyPlaceholder>,
+        mut delivered: Vec<Delivery>,
+        out: &mut ReplyBuffer,
+    ) -> Vec<Delivery> {
         let is_replica_reader = self.runner.session.readonly && self.runner.session.port == PortKind::Cluster;
-        let dispatcher = &self.runner.dispatcher;
-        if reply_bytes <= cost::REPLY_BYTES_MAX {
-            return fill_placeholders(dispatcher, &placeholders, &mut delivered, is_replica_reader, out);
+        let (dispatcher, bytes) = (&self.runner.dispatcher, reply_bytes(&delivered));
+        if bytes <= cost::REPLY_BYTES_MAX {
+            fill_placeholders(dispatcher, &placeholders, &mut delivered, is_replica_reader, out);
+            return delivered;
         }
         let writer = Arc::clone(dispatcher);
         let fill = move |out: &mut ReplyBuffer| {
-            fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out)
+            fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out);
+            delivered
         };
-        Box::pin(dispatcher.router.write_off_core(reply_bytes, out, fill)).await;
+        Box::pin(dispatcher.router.write_off_core(bytes, out, fill)).await
     }
 
     /// Addresses a sub-batch to its partition. It must be applied `whole` if it contains transactions.
@@ -169,20 +171,20 @@ impl ClientExecutor {
         RoutedBatch { partition, batch, port, whole }
     }
 
-    /// Logs the commands of delivered sub-batches that were slow or have a large reply.
+    /// Logs the commands of a delivered sub-batch that were slow or have a large reply.
     #[inline]
-    fn log_delivered(&self, routed_batches: &[RoutedBatch], delivered: &[Delivery], placeholders: &[ReplyPlaceholder]) {
-        for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(delivered).enumerate() {
-            if let Delivery::Applied(replies) = delivered
-                && (replies.slow.is_some() || replies.bytes.len() >= self.runner.logging.large_from[1])
-            {
-                let placeholder = |at: usize| {
-                    placeholders
-                        .iter()
-                        .find(|placeholder| placeholder.sub_batch == sub_batch && placeholder.index == at)
-                };
-                self.runner.log_batch_commands(&routed.batch, replies, placeholder);
-            }
+    pub(super) fn log_delivered(
+        &self,
+        sub_batch: usize,
+        routed: &RoutedBatch,
+        delivered: &Delivery,
+        placeholders: &[ReplyPlaceholder],
+    ) {
+        if let Delivery::Applied(replies) = delivered
+            && (replies.slow.is_some() || replies.bytes.len() >= self.runner.logging.large_from[1])
+        {
+            let placeholder = |at: usize| placeholders.iter().find(|it| it.sub_batch == sub_batch && it.index == at);
+            self.runner.log_batch_commands(&routed.batch, replies, placeholder);
         }
     }
 
@@ -224,6 +226,11 @@ impl ClientExecutor {
             self.runner.session.asking = false;
         }
     }
+}
+
+fn reply_bytes(delivered: &[Delivery]) -> usize {
+    let bytes = |delivered: &Delivery| if let Delivery::Applied(replies) = delivered { replies.bytes.len() } else { 0 };
+    delivered.iter().map(bytes).sum()
 }
 
 /// Puts the replies of the sub-batches into their places in the output, and counts the errors among them. For a

@@ -4,6 +4,7 @@
 use super::ClientExecutor;
 use super::gates::{self, Candidate, Keys};
 use super::keyed::Cursor;
+use super::runner::reply_window::Round;
 use bytes::BytesMut;
 use larder_dispatch::batch::EncodedBatch;
 use larder_dispatch::key_positions;
@@ -45,7 +46,7 @@ fn admit_following<'a>(
     rest: &mut Cursor<'a>,
 ) -> Option<(Candidate<'a>, Rejection)> {
     let mut arguments: usize = reads.iter().map(|read| read.args.len()).sum();
-    while rest.at < rest.batch.len() && reads.len() < executor.outstanding.pipeline_limit.commands() {
+    while rest.at < rest.batch.len() && reads.len() < executor.runner.window.commands() {
         let args = rest.batch.args(rest.input, rest.at);
         let entry = executor.lookup.find(args).ok().filter(|entry| entry.spec.arity.allows(args.len()))?;
         arguments += args.len();
@@ -96,18 +97,18 @@ async fn answer_all(executor: &mut ClientExecutor, reads: &[Candidate<'_>], out:
     let (runner, mut bytes) = (&mut executor.runner, BytesMut::new());
     runner.meter.stop();
     reads.iter().for_each(|read| encoded_batch::encode(&mut bytes, read.entry.spec, runner.options(), read.args));
-    let batch =
-        EncodedBatch { bytes: bytes.freeze(), count: reads.len() as u32, ..EncodedBatch::empty(runner.client_id) };
+    let pool = &runner.dispatcher.node.clients().replies.credit;
+    let room = runner.window.open(pool, &runner.dispatcher.env, Round::Reads, reads.len()).await;
+    let reply_bytes_max = room.limit(reads.len(), reads.len());
+    let (bytes, count) = (bytes.freeze(), reads.len() as u32);
+    let batch = EncodedBatch { bytes, count, reply_bytes_max, ..EncodedBatch::empty(runner.client_id) };
     let begun = runner.dispatcher.stats.timing.begin(true);
-    let replies = runner.dispatcher.coordinator.read_together(&batch).await;
-    // After a failure, fewer commands try together.
-    let reply_bytes = replies.as_ref().map_or(usize::MAX, |replies| replies.bytes.len());
-    executor.outstanding.pipeline_limit.learn(
-        reads.len(),
-        reply_bytes,
-        runner.dispatcher.node.clients().replies.forwarded_bytes_max(),
-    );
-    let Some(replies) = replies else { return false };
+    let Some(replies) = runner.dispatcher.coordinator.read_together(&batch).await else {
+        runner.window.narrow();
+        return false;
+    };
+    let reply_bytes = replies.bytes.len();
+    runner.window.learn(pool, Round::Reads, reads.len(), reply_bytes);
     for (at, read) in reads.iter().enumerate() {
         runner.log_remote_command(begun, read.entry, read.args, replies.get(at).len());
         runner.meter.answered(read.entry.index, replies.get(at));

@@ -156,7 +156,7 @@ fn plan(executor: &ClientExecutor, candidate: &Candidate<'_>, rest: &Cursor<'_>)
     let (first, mut pushed) = (span_of(executor, candidate)?, Pushed::default());
     let begun = executor.transaction.iter().flat_map(|transaction| transaction.commands());
     begun.chain([(candidate.entry, candidate.args)]).for_each(|(entry, args)| _ = pushed.admit(entry, args));
-    let room = outstanding.pipeline_limit.commands().saturating_sub(outstanding.pending.placeholders.len() + 1);
+    let room = executor.runner.window.commands().saturating_sub(outstanding.pending.placeholders.len() + 1);
     let rounds_of = |span| if span == Span::Several { DISTRIBUTED_ROUNDS } else { 1 };
     // `written` has the partitions of the present round, and `queued` those of an open transaction.
     let (mut rounds, mut end, mut written, mut queued) = (rounds_of(first), rest.at, first, None);

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::fragments::fragments;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::watched_keys::Watch;
+use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_dispatch::watches::WatchCommand;
 use larder_engine::client::PortKind;
+use larder_engine::client::registrations::{WatchedBytes, bytes_of};
 use larder_keyspace::key_map::Place;
 use larder_protocol::Args;
 use std::collections::BTreeSet;
@@ -31,6 +32,7 @@ impl Drop for WatchGuard {
 #[derive(Default)]
 pub(super) struct ConnectionWatches {
     pub all: Vec<Watch>,
+    memory: Option<WatchedBytes>,
 }
 
 impl ConnectionWatches {
@@ -38,6 +40,7 @@ impl ConnectionWatches {
     pub(super) fn take(&mut self, runner: &Runner) -> WatchGuard {
         let watches = std::mem::take(&mut self.all);
         if !watches.is_empty() {
+            self.memory = None;
             runner.session.client.watching.store(0, Ordering::Relaxed);
         }
         WatchGuard { watches, dispatcher: Arc::clone(&runner.dispatcher) }
@@ -45,6 +48,7 @@ impl ConnectionWatches {
 
     pub(super) async fn watch_keys(&mut self, runner: &mut Runner, candidate: &Candidate<'_>) -> Result<(), Rejection> {
         let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::CrossSlot) };
+        self.admit(runner, place, candidate.args.from(1))?;
         runner.meter.stop();
         if !candidate.spans {
             return self.watch_in_partition(runner, place, candidate.args).await;
@@ -68,6 +72,26 @@ impl ConnectionWatches {
         Ok(())
     }
 
+    /// Checks that the node has room to watch `keys`. If not, the next EXEC is nil: a client that has pipelined it
+    /// must not commit unguarded.
+    fn admit(&mut self, runner: &Runner, place: Place, keys: Args<'_>) -> Result<(), Rejection> {
+        let (node, bytes) = (&runner.dispatcher.node, keys.iter().map(bytes_of).sum());
+        if node
+            .clients()
+            .subscriptions
+            .registrations
+            .admit(bytes, &runner.session.client, node.settings().live())
+            .is_ok()
+        {
+            return Ok(());
+        }
+        if !self.all.iter().any(|watch| matches!(watch.location, WatchLocation::Lost)) {
+            let (location, session) = (WatchLocation::Lost, runner.dispatcher.watches.next_session());
+            self.all.push(Watch { place, partition: place.partition, location, session, names: BTreeSet::new() });
+        }
+        Err(Rejection::TooManyWatches)
+    }
+
     /// Runs a WATCH whose keys are all in the partition of `slot`.
     async fn watch_in_partition(&mut self, runner: &Runner, place: Place, args: Args<'_>) -> Result<(), Rejection> {
         let known =
@@ -88,7 +112,9 @@ impl ConnectionWatches {
                 begun.map_err(|failure| runner.dispatcher.router.rejection(failure, place.slot))?
             }
         };
-        names.extend(keys.iter().map(|key| (runner.session.database, Bytes::copy_from_slice(key))));
+        let added = keys.iter().filter(|key| names.insert((runner.session.database, Bytes::copy_from_slice(key))));
+        let registrations = &runner.dispatcher.node.clients().subscriptions.registrations;
+        self.memory.get_or_insert_with(|| registrations.open_watched()).add(added.map(bytes_of).sum());
         self.all.insert(
             known.unwrap_or(self.all.len()),
             Watch { place, partition: partition.id(), location, session, names },

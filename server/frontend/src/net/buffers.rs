@@ -102,6 +102,23 @@ impl Buffers {
         LONG.take().unwrap_or_else(Self::take)
     }
 
+    /// Lets other tasks run. A long output buffer, which must be empty, is in the pool meanwhile: otherwise each
+    /// connection that streams long replies would hold one.
+    pub async fn yield_output(&mut self) {
+        let is_long = self.output.capacity() > KEPT_BYTES_MAX;
+        let mut exchange = |mut spare: Box<Self>| {
+            std::mem::swap(self.output.bytes_mut(), spare.output.bytes_mut());
+            spare.give_back();
+        };
+        if is_long {
+            exchange(Self::take());
+        }
+        tokio::task::yield_now().await;
+        if is_long {
+            exchange(Self::take_long());
+        }
+    }
+
     /// Returns buffers to the pool. Their content is discarded.
     pub fn give_back(mut self: Box<Self>) {
         let accounts = (self.passing.take(), self.oversized.take());

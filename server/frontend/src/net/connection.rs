@@ -15,14 +15,17 @@ use larder_engine::client::client_memory::{
     ClientMemoryKind, LARGE_BYTES, LONG_BYTES, UNAUTHENTICATED_COMMAND_BYTES_MAX, UnauthenticatedInput,
 };
 use larder_engine::client::inbox::Inbox;
+use larder_engine::client::reply_credit::EarlyReplies;
 use larder_engine::client::{Activity, Client};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
 use std::future::{Future, poll_fn};
 use std::io;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -388,9 +391,16 @@ impl Connection {
                 let (from, mut has_waited) = (at, false);
                 at = {
                     let input = &buffers.input[..consumed];
-                    let batch = pin!(self.executor.execute(input, &buffers.batch, at, &mut buffers.output));
-                    send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await
+                    let mut batch = pin!(self.executor.execute(input, &buffers.batch, at, &mut buffers.output));
+                    loop {
+                        match send_while_pending(batch.as_mut(), &mut self.connection_io, stream, &mut has_waited).await
+                        {
+                            Break(at) => break at,
+                            Continue(early) => Box::pin(self.connection_io.write_early(stream, *early)).await?,
+                        }
+                    }
                 };
+                self.connection_io.credit = self.executor.take_credit();
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 self.connection_io.was_long =
                     consumed.max(buffers.output.len()) > KEPT_BYTES_MAX || from > 0 && self.connection_io.was_long;
@@ -406,7 +416,7 @@ impl Connection {
                 }
                 // A client that streams commands must not keep the core.
                 if !has_waited && !is_short && complete > STREAMED_COMMANDS_MIN {
-                    tokio::task::yield_now().await;
+                    buffers.yield_output().await;
                 }
                 if at < complete && self.executor.is_parked() {
                     self.connection_io.buffers = Some(buffers);
@@ -486,22 +496,23 @@ impl Drop for Connection {
     }
 }
 
-/// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then.
+/// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then. It also
+/// returns if the batch has early replies, which must be written before it goes on.
 #[inline]
 pub(super) fn send_while_pending(
     mut batch: Pin<&mut impl Future<Output = usize>>,
     connection_io: &mut ConnectionIo,
     stream: &mut Socket,
     has_waited: &mut bool,
-) -> impl Future<Output = usize> {
+) -> impl Future<Output = ControlFlow<usize, Box<EarlyReplies>>> {
     poll_fn(move |context| {
-        let polled = batch.as_mut().poll(context);
-        if polled.is_pending() {
-            *has_waited = true;
-            // An error is ignored here, since the next write reports it again.
-            let _ = connection_io.poll_send(stream, context);
+        if let Poll::Ready(at) = batch.as_mut().poll(context) {
+            return Poll::Ready(Break(at));
         }
-        polled
+        *has_waited = true;
+        // An error is ignored here, since the next write reports it again.
+        let _ = connection_io.poll_send(stream, context);
+        connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
     })
 }
 

@@ -10,7 +10,8 @@ use super::connection::End;
 use super::socket::Socket;
 use bytes::BytesMut;
 use larder_base::clock;
-use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
+use larder_engine::client::client_memory::{ClientMemoryKind, LARGE_BYTES, LONG_BYTES};
+use larder_engine::client::reply_credit::{Credit, EarlyReplies};
 use larder_engine::client::{Activity, Client};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
@@ -29,8 +30,12 @@ use tokio::net::TcpStream;
 
 /// While a command of a client waits, at least this much of its further input is read.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
+/// A client that is behind does not keep a longer output buffer.
+const OUTPUT_KEPT_BYTES_MAX: usize = 512 * 1024;
 /// Poll interval for a client with pending replies.
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
+/// How long a client that is behind may keep credit for which others wait.
+const CREDIT_TIME: Duration = Duration::from_secs(1);
 
 /// The I/O state of one connection.
 pub(super) struct ConnectionIo {
@@ -42,6 +47,8 @@ pub(super) struct ConnectionIo {
     /// Whether the last batch or its replies were too long for pooled buffers.
     pub was_long: bool,
     pub read_size: ReadSizeEstimate,
+    /// The credit for the replies that are written next.
+    pub credit: Option<Box<Credit>>,
     /// Replies that wait to be sent, if any.
     backlog: Option<Box<Backlog>>,
 }
@@ -71,6 +78,7 @@ impl ConnectionIo {
             authenticated: false,
             was_long: false,
             read_size: ReadSizeEstimate::default(),
+            credit: None,
             backlog: None,
         }
     }
@@ -97,7 +105,7 @@ impl ConnectionIo {
 
     /// Sends the replies of a batch. What the socket does not take is kept in the backlog.
     pub async fn write(&mut self, stream: &mut Socket, replies: &mut ReplyBuffer) -> Result<(), End> {
-        let length = replies.total_len();
+        let (length, credit) = (replies.total_len(), self.credit.take());
         if length == 0 {
             return Ok(());
         }
@@ -116,35 +124,68 @@ impl ConnectionIo {
         }
         if sent == length {
             replies.truncate(0);
+            if credit.is_some() {
+                // The credit has covered this buffer, too.
+                *replies.bytes_mut() = BytesMut::new();
+            }
             return Ok(());
         }
         let backlog = self.backlog.get_or_insert_default();
         let begins = backlog.len() == 0;
         backlog.keep(replies, sent);
-        if self.node.clients().replies.excess_bytes() > 0 {
-            // The connection is about to wait with this buffer, perhaps for long.
+        self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), begins);
+        if replies.capacity() > OUTPUT_KEPT_BYTES_MAX || self.node.clients().replies.excess_bytes() > 0 {
+            // The connection may have to wait with this buffer, perhaps for long.
             *replies.bytes_mut() = BytesMut::new();
         }
-        self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), begins);
-        Box::pin(self.apply_backpressure(stream)).await
+        Box::pin(self.apply_backpressure(stream, credit)).await
+    }
+
+    #[inline]
+    pub fn take_early_replies(&self) -> Option<Box<EarlyReplies>> {
+        self.client.early_replies.lock().take()
+    }
+
+    pub async fn write_early(&mut self, stream: &mut Socket, mut early: EarlyReplies) -> Result<(), End> {
+        self.credit = early.1;
+        self.write(stream, &mut early.0).await
     }
 
     /// Applies backpressure to a client with pending replies before its next commands are executed. Always yields to
     /// other connections, since the full socket no longer blocks this one. If no more replies may accumulate
-    /// (`must_stop`), waits until they may.
-    async fn apply_backpressure(&mut self, stream: &mut Socket) -> Result<(), End> {
+    /// (`must_stop`), waits until they may, and keeps its `credit` meanwhile.
+    async fn apply_backpressure(&mut self, stream: &mut Socket, mut credit: Option<Box<Credit>>) -> Result<(), End> {
+        let since_ns = clock::boot_ns();
         tokio::task::yield_now().await;
         self.client.set_activity(Activity::Writing);
         let work = |connection_io: &mut Self, stream: &mut Socket, context: &mut Context<'_>| match connection_io
             .poll_send(stream, context)
         {
             Poll::Ready(sent) => Poll::Ready(sent.map_err(|_| End::Lost)),
-            Poll::Pending if connection_io.must_stop() => Poll::Pending,
+            Poll::Pending if connection_io.must_stop() => match connection_io.give_way(&mut credit, since_ns) {
+                Ok(()) => Poll::Pending,
+                Err(end) => Poll::Ready(Err(end)),
+            },
             Poll::Pending => Poll::Ready(Ok(())),
         };
         let result = self.poll_with_backlog(stream, work).await;
         self.client.set_activity(Activity::Working);
         result
+    }
+
+    /// Ends credit that was held since `since_ns`, if others have to wait for it. A client that reads keeps its replies
+    /// without credit. One that reads nothing is closed.
+    fn give_way(&self, credit: &mut Option<Box<Credit>>, since_ns: u64) -> Result<(), End> {
+        let is_due = || Duration::from_nanos(clock::boot_ns() - since_ns) >= CREDIT_TIME;
+        if credit.is_some() && self.node.clients().replies.credit.waiters() > 0 && is_due() {
+            let memory = &self.client.memory;
+            if memory.replies_stuck_for() >= CREDIT_TIME && memory.get(ClientMemoryKind::Output) >= LARGE_BYTES {
+                super::sweep::evict(&*self.node, &self.client);
+                return Err(End::Lost);
+            }
+            *credit = None;
+        }
+        Ok(())
     }
 
     /// Sends waiting replies and goes on reading, until there is more input or no reply waits any more.

@@ -78,7 +78,7 @@ impl ServerState {
         let mut executor = ClientExecutor::new(Arc::clone(&self.dispatcher), session);
         executor.take_certificate(name);
         // Replies that are translated must be in one piece.
-        let executor = if is_memcached { executor } else { executor.sharing_values() };
+        let executor = if is_memcached { executor } else { executor.streamed() };
         let mut connection = Connection::new(Arc::clone(node), executor, tls_detection);
         connection.memcached = is_memcached.then(|| {
             Box::new(Memcached {

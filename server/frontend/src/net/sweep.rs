@@ -89,13 +89,18 @@ fn make_room(node: &dyn NodePort, limit: u64, is_stuck: impl Fn(&Client) -> bool
         if excess == 0 {
             return;
         }
-        let bytes = client.waiting_bytes();
-        if let Some(silent) = STUCK_CLOSED.may_repeat() {
-            tracing::warn!(client = client.id, address = %client.address, bytes, limit, silent,
-                "closing a client that takes no replies: the pending replies of all clients exceed maxmemory-clients");
-        }
-        node.stats().evicted_clients.add(1);
-        client.kill();
-        excess = excess.saturating_sub(bytes);
+        excess = excess.saturating_sub(client.waiting_bytes());
+        evict(node, &client);
     }
+}
+
+/// Closes a client for the memory of its unread replies.
+pub(super) fn evict(node: &dyn NodePort, client: &Client) {
+    if let Some(silent) = STUCK_CLOSED.may_repeat() {
+        let (bytes, limit) = (client.waiting_bytes(), node.clients().replies.bytes_max());
+        tracing::warn!(client = client.id, address = %client.address, bytes, limit, silent,
+            "closing a client that takes no replies: the pending replies of all clients exceed maxmemory-clients");
+    }
+    node.stats().evicted_clients.add(1);
+    client.kill();
 }

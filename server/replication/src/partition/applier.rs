@@ -53,6 +53,8 @@ struct Progress {
     out: ReplyBuffer,
     /// The remaining reply budget of the current sub-batch.
     budget: ReplyBudget,
+    /// The length of `out` beyond which the reads of the current sub-batch are cut.
+    cut_at: usize,
     /// For each sub-batch, the offset of its replies in `out`, and where each of them ends.
     ends: Vec<(usize, SmallVec<[u32; 4]>)>,
     /// For each sub-batch in `ends`, the stats that accompany its replies.
@@ -64,7 +66,7 @@ struct Progress {
     /// The effects of each sub-batch, if `effects` are recorded.
     changes: Vec<Bytes>,
     is_full: bool,
-    /// Whether a script of the current sub-batch was rolled back, so that the commands behind it are skipped.
+    /// Whether a script of the current sub-batch was rolled back, or a read cut, so that the rest is skipped.
     skips_rest: bool,
     /// The current sub-batch, if this replica keeps its outcome.
     tracked: Option<TrackedReplies>,
@@ -191,6 +193,7 @@ impl EntryApplier {
             out: ReplyBuffer::default(),
             budget: ReplyBudget::new(state.reply_bytes_max()),
             ends: Vec::with_capacity(if reply { mutations.batches.len() } else { 0 }),
+            cut_at: usize::MAX,
             notes: Vec::new(),
             skipped: Vec::new(),
             ran: RunOutcome::default(),
@@ -264,7 +267,12 @@ impl EntryApplier {
                 pass.prefetcher = Prefetcher::new(progress.reply);
                 continue;
             }
-            let client = senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or(ClientId::NONE);
+            let sender = senders.and_then(|at| state.senders[at].1.get(index).copied());
+            let client = sender.map_or(ClientId::NONE, |sender| sender.client);
+            progress.cut_at = match (sender.and_then(|sender| sender.reply_bytes_max), progress.ends.last()) {
+                (Some(bytes), Some((start, _))) => start + bytes.get() as usize,
+                _ => usize::MAX,
+            };
             if !progress.apply_sub_batch(state, &mut pass, batch, client)? {
                 return Ok(false);
             }
@@ -438,7 +446,7 @@ impl Progress {
         }
     }
 
-    /// Executes a command, and records its effects and stats. Returns false if it was abandoned for its long reply.
+    /// Executes a command, and records its effects and stats. Returns false if it is left to the next pass.
     #[inline]
     fn execute(
         &mut self,
@@ -456,13 +464,17 @@ impl Progress {
         }
         self.budget.begin(command.continues);
         let limit = reply_limit(self.budget.bytes_for(spec, handler.1), handler.1, pass.cost_max);
+        let room = self.cut_at.saturating_sub(mark);
+        let may_cut = room < limit.bytes() && !handler.1;
+        let limit = if may_cut { ReplyLimit::Abandon(room) } else { limit };
         let caller = Caller::LogEntry { replies: self.reply, is_full: self.is_full, effects: self.effects.as_mut() };
         let seed = seed_of(pass.mutations.seed, self.number);
         let invocation = Invocation { caller, client, options, now: state.clock, tick, seed };
         let command = DataCommand { spec, handler, args, key_hash };
         let execution = state.execute(command, invocation, limit, pass.timing, &mut self.out);
         if execution.is_abandoned {
-            return false;
+            self.skips_rest = may_cut && execution.outcome.cut;
+            return self.skips_rest;
         }
         self.budget.spend(self.out.len() - mark);
         // Recorded effects include what a panic has left, so the other replicas will have just that.
@@ -491,6 +503,7 @@ mod tests {
     use super::*;
     use crate::partition::Role;
     use crate::partition::entry::LeaderId;
+    use crate::partition::sub_batch::Sender;
     use crate::partition::testing::{encode, partition};
     use bytes::Bytes;
     use proptest::prelude::*;
@@ -528,6 +541,19 @@ mod tests {
         assert_eq!(reply_limit(short, false, 1000), ReplyLimit::Fail(short));
         assert_eq!(reply_limit(long, true, 1000), ReplyLimit::Fail(long));
         assert_eq!(reply_limit(long, false, Cost::MAX), ReplyLimit::Fail(long));
+    }
+
+    #[test]
+    fn the_leader_cuts_the_reads_beyond_the_limit_of_their_sub_batch() {
+        let partition = partition(Role::Leader);
+        let mut state = partition.lock();
+        let sender = |bytes| Sender { client: ClientId::NONE, reply_bytes_max: std::num::NonZeroU32::new(bytes) };
+        state.senders.push_front((9, vec![sender(0), sender(20), sender(100)]));
+        let entry = entry(1, &[vec![0, 3], vec![11, 5, 11], vec![5, 11]]);
+        let Ok(mut applying) = EntryApplier::begin(&mut state, &entry, true) else { panic!("it has commands") };
+        assert!(applying.run(&mut state, Cost::MAX).unwrap());
+        let ends: Vec<_> = applying.end(&mut state).0.into_iter().flatten().map(|it| it.ends.to_vec()).collect();
+        assert_eq!(ends, [vec![5, 9], vec![7, 7, 7], vec![32, 39]]);
     }
 
     proptest! {

@@ -37,7 +37,17 @@ pub async fn scan_digests(partition: &Partition, id: u64, begins: bool) -> ScanP
     encoded_batch::encode(&mut encoded, &CHECK_DIGEST, options, Args::new(&id, &ranges[..2 + usize::from(begins)]));
     let (encoded, client, (done, outcome)) = (encoded.freeze(), ClientId::NONE, oneshot::channel());
     let (grows, scripts, watch) = (false, false, None);
-    partition.propose(SubBatch { encoded, count: 1, grows, scripts, watch, client, term_max: ANY_TERM, done });
+    partition.propose(SubBatch {
+        encoded,
+        count: 1,
+        grows,
+        scripts,
+        watch,
+        client,
+        reply_bytes_max: None,
+        term_max: ANY_TERM,
+        done,
+    });
     match outcome.await {
         Ok(SubBatchOutcome::Applied(replies)) => match &replies.bytes[..] {
             MORE => ScanProgress::More,

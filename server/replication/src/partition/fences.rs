@@ -101,7 +101,17 @@ mod tests {
         }
         let (count, encoded) = (tracked_requests.len() as u32, encoded.freeze());
         let done = oneshot::channel().0;
-        SubBatch { encoded, count, grows: true, scripts: false, watch: None, client, term_max: ANY_TERM, done }
+        SubBatch {
+            encoded,
+            count,
+            grows: true,
+            scripts: false,
+            watch: None,
+            client,
+            reply_bytes_max: None,
+            term_max: ANY_TERM,
+            done,
+        }
     }
 
     #[test]

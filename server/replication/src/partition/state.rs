@@ -77,8 +77,8 @@ pub struct PartitionState {
     pub(super) offload_in_progress: bool,
     /// The observers of commands.
     pub observers: Observers,
-    /// The seeds of this leader's latest entries, each with the client id of every sub-batch.
-    pub(crate) senders: VecDeque<(u64, Vec<ClientId>)>,
+    /// The seeds of this leader's latest entries, each with the sender of every sub-batch, if applying needs that.
+    pub(crate) senders: VecDeque<(u64, Vec<super::sub_batch::Sender>)>,
     /// Keyspace notifications that were noted since the lock was taken. They are published when it is released.
     pub(crate) events: Vec<KeyEvent>,
     /// Messages of transactions and scripts, which are sent together with the keyspace notifications.

@@ -9,6 +9,7 @@ use larder_engine::exec::run::RunOutcome;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+use std::num::NonZeroU32;
 use tokio::sync::oneshot;
 
 /// Commands of one connection for one partition, in the order sent. They enter the log in one entry, next to each
@@ -28,12 +29,27 @@ pub struct SubBatch {
     pub watch: Option<larder_keyspace::WatchToken>,
     /// The client that sent it.
     pub client: ClientId,
+    /// The limit for the replies, if all commands only read. Those from the first that exceeds it stay empty.
+    pub reply_bytes_max: Option<NonZeroU32>,
     /// The last term in which it may be appended to the log. A sub-batch that another node has forwarded must not be
     /// appended in a later one, since its connection may have gone on without it. [`ANY_TERM`] if the sender waits for
     /// as long as it takes.
     pub term_max: u64,
     /// Gets the outcome, exactly once.
     pub done: oneshot::Sender<SubBatchOutcome>,
+}
+
+impl SubBatch {
+    pub(crate) fn sender(&self) -> Sender {
+        Sender { client: self.client, reply_bytes_max: self.reply_bytes_max }
+    }
+}
+
+/// What only the leader that has proposed a sub-batch knows of it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sender {
+    pub client: ClientId,
+    pub reply_bytes_max: Option<NonZeroU32>,
 }
 
 /// See [`SubBatch::term_max`].

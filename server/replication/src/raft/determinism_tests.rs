@@ -37,6 +37,7 @@ async fn replicas_hold_the_same_databases() {
             scripts: false,
             watch: None,
             client: ClientId::NONE,
+            reply_bytes_max: None,
             term_max: ANY_TERM,
             done,
         });

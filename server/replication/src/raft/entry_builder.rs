@@ -278,6 +278,7 @@ mod tests {
             scripts: false,
             watch: None,
             client: ClientId::NONE,
+            reply_bytes_max: None,
             term_max: ANY_TERM,
             done,
         }

@@ -127,7 +127,17 @@ mod tests {
 
     fn sub_batch(count: u32) -> SubBatch {
         let (encoded, client, done) = (bytes::Bytes::new(), ClientId::NONE, tokio::sync::oneshot::channel().0);
-        SubBatch { encoded, count, grows: false, scripts: false, watch: None, client, term_max: ANY_TERM, done }
+        SubBatch {
+            encoded,
+            count,
+            grows: false,
+            scripts: false,
+            watch: None,
+            client,
+            reply_bytes_max: None,
+            term_max: ANY_TERM,
+            done,
+        }
     }
 
     #[test]

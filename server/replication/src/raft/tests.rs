@@ -141,6 +141,7 @@ pub(super) async fn propose(partition: &Partition, command: &[&str]) -> SubBatch
         scripts: false,
         watch: None,
         client: ClientId::NONE,
+        reply_bytes_max: None,
         term_max: ANY_TERM,
         done,
     });

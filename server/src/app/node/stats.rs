@@ -72,7 +72,8 @@ impl NodeStats for Node {
         let client_bytes = |client: &Arc<Client>| client.memory.small_bytes() + size_of::<Client>() as u64;
         let waiting: u64 = self.partitions().iter().map(|partition| partition.waiting().1 as u64).sum();
         let optional = sampler::count_client_memory(self) as u64;
-        let kept = (self.clients.scripts.bytes() + self.clients.tracking.bytes()) as u64;
+        let registered = self.clients.subscriptions.registrations.bytes();
+        let kept = (self.clients.scripts.bytes() + self.clients.tracking.bytes() + registered) as u64;
         let overhead: u64 = kept + waiting + self.clients.list().iter().map(client_bytes).sum::<u64>();
         self.cluster.budget().set_overhead_bytes(overhead as usize);
         let clients = overhead + optional + self.clients.large_bytes() as u64;

@@ -1,9 +1,10 @@
 //! Commands whose keys may be in several partitions: they go to the coordinator of distributed transactions.
 
 use super::Runner;
+use super::reply_window::Round;
 use bytes::BytesMut;
 use larder_base::ids::PartitionId;
-use larder_dispatch::batch::{Delivery, EncodedBatch};
+use larder_dispatch::batch::{Delivery, EncodedBatch, Failure};
 use larder_dispatch::coordinator::Request;
 use larder_dispatch::key_positions;
 use larder_dispatch::rejection::Rejection;
@@ -35,7 +36,7 @@ impl Runner {
         self.mark_written(entry, args);
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, entry.spec, self.options(), args);
-        let batch = EncodedBatch {
+        let mut batch = EncodedBatch {
             bytes: bytes.freeze(),
             count: 1,
             writes: entry.is_write(),
@@ -46,18 +47,24 @@ impl Runner {
         };
         let (is_expensive, needs_several_slots) =
             (occasion == Occasion::ExpensiveFragments, occasion == Occasion::SeveralSlots);
-        match self
-            .dispatcher
-            .coordinator
-            .transact(Request {
-                is_expensive,
-                needs_several_slots,
-                expense: Some(&self.expense),
-                ..Request::new(&batch)
-            })
-            .await
-        {
+        let pool = &self.dispatcher.node.clients().replies.credit;
+        let round = if batch.writes || batch.scripts { Round::Writes } else { Round::Reads };
+        let mut room = self.window.open(pool, &self.dispatcher.env, round, 1).await;
+        let delivery = loop {
+            batch.reply_bytes_max = if round == Round::Reads { room.limit(1, 1) } else { None };
+            let expense = Some(&self.expense);
+            let request = Request { is_expensive, needs_several_slots, expense, ..Request::new(&batch) };
+            let delivery = self.dispatcher.coordinator.transact(request).await;
+            let is_cut = delivery.has_cut(0) || matches!(delivery, Delivery::Failed(Failure::ReplyTooLong));
+            if !is_cut || batch.reply_bytes_max.is_none() {
+                break delivery;
+            }
+            drop(delivery);
+            room = self.window.widen(pool, room).await;
+        };
+        match delivery {
             Delivery::Applied(replies) => {
+                self.window.learn(pool, round, 1, replies.bytes.len());
                 self.script_calls.extend(replies.calls_of(0).cloned());
                 self.dispatcher
                     .router

@@ -14,7 +14,7 @@ use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_dispatch::rejection::Rejection;
 use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
-use larder_engine::exec::cost::{self, OFFLOAD_COST};
+use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
@@ -103,7 +103,7 @@ impl Runner {
             return Err(DeferReason::NotLocal);
         }
         let (mut results, mut all, mut left) =
-            (Vec::with_capacity(fragments.len()), RunOutcome::default(), cost::REPLY_BYTES_MAX);
+            (Vec::with_capacity(fragments.len()), RunOutcome::default(), self.cached.read_bytes_max);
         for (fragment, guard) in fragments.iter().zip(&mut guards) {
             let (reply, ran) = self.run_fragment(entry, run, guard, fragment.command.get(0))?;
             left = left.checked_sub(reply.len()).ok_or(DeferReason::Expensive)?;

@@ -11,7 +11,6 @@ use larder_dispatch::Dispatcher;
 use larder_dispatch::local_check::{WholePartition, check_local};
 use larder_engine::error::CommandError;
 use larder_engine::exec::context::Context;
-use larder_engine::exec::cost;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
@@ -137,7 +136,7 @@ impl Runner {
         for (at, key) in keys.iter().enumerate() {
             let mut invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
             invocation.tick += at as u64;
-            let limit = ReplyLimit::Abandon(cost::REPLY_BYTES_MAX.saturating_sub(out.len() - start));
+            let limit = ReplyLimit::Abandon(self.cached.read_bytes_max.saturating_sub(out.len() - start));
             let execution = guards[key.guard].execute(command(at), invocation, limit, None, out);
             if execution.is_abandoned {
                 return None;

@@ -8,6 +8,7 @@ mod migrate;
 mod migrate_target;
 mod monitored;
 pub(super) mod observed;
+pub(super) mod reply_window;
 
 use super::gates::{Candidate, Keys};
 use super::meter::Meter;
@@ -23,8 +24,9 @@ use larder_dispatch::coordinator::Expense;
 use larder_dispatch::local_check::ClientCommand;
 use larder_dispatch::rejection::Rejection;
 use larder_engine::client::PortKind;
+use larder_engine::exec::cost;
 use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
-use larder_engine::exec::invocation::{Caller, DataCommand, Invocation};
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::node::session::Session;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::spec::{read_only_scripts, table};
@@ -34,6 +36,7 @@ use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use larder_replication::partition::{Partition, Role};
 use monitored::PendingMonitorLine;
 use observed::Logging;
+use reply_window::ReplyWindow;
 use std::sync::{Arc, OnceLock};
 
 /// What every command of a connection runs with.
@@ -43,6 +46,7 @@ pub struct Runner {
     pub cached: NodeView,
     pub meter: Meter,
     pub logging: Logging,
+    pub window: ReplyWindow,
     /// Commands for MONITOR, from the first pending one on.
     pub unshown: Vec<PendingMonitorLine>,
     /// For MONITOR: the calls of the script that has just run as a distributed transaction.
@@ -73,6 +77,8 @@ pub struct NodeView {
     /// Whether a script may be busy.
     pub scripts_run: bool,
     pub pipeline_order: PipelineOrder,
+    /// The longest reply that a read may build at once. A longer one is built in a sub-batch.
+    pub read_bytes_max: usize,
 }
 
 impl Runner {
@@ -84,9 +90,11 @@ impl Runner {
                 stores_events: false,
                 scripts_run: false,
                 pipeline_order: PipelineOrder::default(),
+                read_bytes_max: cost::REPLY_BYTES_MAX,
             },
             meter: Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns),
             logging: Logging::default(),
+            window: ReplyWindow::new(&dispatcher.node.clients().replies.credit),
             unshown: Vec::new(),
             script_calls: Vec::new(),
             expense: OnceLock::new(),
@@ -129,6 +137,12 @@ impl Runner {
     #[inline]
     pub fn invocation(&self, caller: Caller<'static>, options: CommandOptions, seed: u64) -> Invocation<'static> {
         self.cached.now.invocation(caller, self.client_id, options, seed)
+    }
+
+    /// The limit for the reply of a command that this connection runs now.
+    #[inline]
+    pub fn reply_limit(&self, writes: bool) -> ReplyLimit {
+        if writes { ReplyLimit::on_core(true) } else { ReplyLimit::Abandon(self.cached.read_bytes_max) }
     }
 
     /// Adopts the node's current key map.

@@ -39,7 +39,8 @@ impl ClientExecutor {
         }
         match watch.first().map(|watch| &watch.location) {
             None => {}
-            Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.runner.cached.now.wall()) => {}
+            Some(WatchLocation::Local(watched))
+                if !watched.is_dirty(&guard, work.options.scope, self.runner.cached.now.wall()) => {}
             Some(WatchLocation::Remote(..)) => return false,
             Some(WatchLocation::Local(_) | WatchLocation::Lost) => {
                 out.null_array();

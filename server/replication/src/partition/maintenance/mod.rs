@@ -362,6 +362,7 @@ impl Maintenance {
             scripts: false,
             watch: None,
             client: ClientId::NONE,
+            reply_bytes_max: None,
             term_max: ANY_TERM,
             done,
         });

@@ -123,6 +123,7 @@ async fn renew_request_ids(partition: &Partition) {
             scripts: false,
             watch: None,
             client,
+            reply_bytes_max: None,
             term_max,
             done,
         });
@@ -229,6 +230,7 @@ fn next_step(state: &mut PartitionState, partition: &Partition) -> Step {
         client: ClientId::NONE,
         // With this term, an origin node that has lost the response can decide whether its client may still be
         // served (`partition::tracked_requests`).
+        reply_bytes_max: None,
         term_max: if has_request_ids { state.term } else { ANY_TERM },
         done,
     };

@@ -9,7 +9,7 @@ use crate::partition::entry::{LeaderId, LogId, Mutations};
 use crate::partition::memory::address_space::lower_limit;
 use crate::partition::memory::wait::MemoryWait;
 use crate::partition::speculation::SpeculationOutcome;
-use crate::partition::{Partition, Refusal, SubBatchOutcome, event_stream, sub_batch};
+use crate::partition::{Partition, Refusal, SubBatch, SubBatchOutcome, event_stream, sub_batch};
 use crate::raft::entry_builder::{EntryBuilder, Queue};
 use crate::raft::group::GroupHost;
 use crate::raft::in_flight::ENTRIES_MAX;
@@ -219,11 +219,10 @@ impl Admission {
         self.inbox.window.begin();
         let (applied_clock, mut limits, level, stores_events) = {
             let mut state = self.partition.locked().await;
-            if state.observers.events {
+            if state.observers.events || builder.sub_batches.iter().any(|it| it.reply_bytes_max.is_some()) {
+                let senders = builder.sub_batches.iter().map(SubBatch::sender).collect();
                 state.senders.truncate(ENTRIES_MAX as usize - 1);
-                state
-                    .senders
-                    .push_front((seed, builder.sub_batches.iter().map(|sub_batch| sub_batch.client).collect()));
+                state.senders.push_front((seed, senders));
             }
             (state.clock, *state.keyspace.limits(), state.level, event_stream::stores_events(&state))
         };
