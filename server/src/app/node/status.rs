@@ -131,9 +131,9 @@ impl Node {
             let start = self.cluster.peers().start_of(no).zip(state.nodes.get(&no));
             start.is_some_and(|((incarnation, _), node)| incarnation > node.incarnation)
         };
-        let is_recovering = |no| is_reached(no) && (is_unregistered(no) || awaits_lost_replicas(&state, no));
+        let is_recovering = |no| is_reached(no) && (is_unregistered(no) || awaits_replicas(&state, no));
         for (_, stats) in stats.iter_mut().filter(|(no, _)| is_recovering(**no)) {
-            let trouble = "it is getting back the replicas that it has lost: stop no other node until that has ended";
+            let trouble = "it has restarted, and is getting its replicas back: stop no other node until that has ended";
             stats.report.trouble.get_or_insert_with(|| trouble.to_owned());
         }
         let ((moves, moving), scaling) = (moves(&state, &stats, is_reached), advise(&state, &stats));
@@ -189,10 +189,10 @@ impl Node {
     }
 }
 
-/// Whether a member has restarted without the state of one of its voters, and that voter is not replaced yet.
-fn awaits_lost_replicas(state: &larder_metadata::MetadataState, no: NodeNo) -> bool {
+/// Whether a restarted member has yet to resume its replicas from its disk, or to replace a voter that it has lost.
+fn awaits_replicas(state: &larder_metadata::MetadataState, no: NodeNo) -> bool {
     let is_lost = |record: &PartitionRecord| record.voters.iter().any(|it| it.node == no && state.is_dead(record, *it));
-    state.partitions.iter().any(is_lost)
+    state.nodes.get(&no).is_some_and(|node| node.resuming) || state.partitions.iter().any(is_lost)
 }
 
 fn settings_status(state: &larder_metadata::MetadataState) -> SettingsStatus {

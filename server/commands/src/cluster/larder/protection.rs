@@ -81,8 +81,8 @@ impl ProtectionStatus {
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         let crowded = self.crowded.iter().map(|(limit, percent)| {
             format!(
-                "protected keys take {percent} % of {limit}, and writes get OOM once they fill it, also those of \
-                 workers: stop the producers while workers can still drain the queues, or raise maxmemory on every node"
+                "protected keys take {percent} % of {limit}. Writes get OOM, also those of workers, before that reaches \
+                 100 %: stop the producers while workers can still drain the queues, or raise maxmemory on every node"
             )
         });
         let EvictedQueues { keys, rule } = &self.evicted_queues;
