@@ -37,7 +37,7 @@ impl Model {
     fn queue(&mut self, client: &mut Client, writes: bool) -> Vec<Vec<Vec<u8>>> {
         let [key, other] = [(); 2].map(|()| self.random.below(KEYS));
         let (string, value) = (format!("s{key}"), self.values[key].clone());
-        match self.random.below(if writes { 8 } else { 7 }) {
+        match self.random.below(if writes { 9 } else { 8 }) {
             0..=2 => client.queue(&[b"GET", string.as_bytes()]),
             3 | 4 => client.queue(&[b"LRANGE", format!("l{key}").as_bytes(), b"0", b"-1"]),
             5 => {
@@ -47,6 +47,13 @@ impl Model {
             6 => {
                 client.queue(&[b"PING", string.as_bytes()]);
                 return vec![vec![string.into_bytes()]];
+            }
+            7 => {
+                client.queue(&[b"MULTI"]);
+                [key, other].iter().for_each(|key| client.queue(&[b"GET", format!("s{key}").as_bytes()]));
+                client.queue(&[b"EXEC"]);
+                let [ok, queued] = [&b"OK"[..], b"QUEUED"].map(|status| vec![status.to_vec()]);
+                return vec![ok, queued.clone(), queued, vec![value, self.values[other].clone()]];
             }
             _ => return self.write(client, key, 40_000).into(),
         }
@@ -112,9 +119,8 @@ fn peak_resident_bytes(cluster: &Cluster, node: usize) -> usize {
     kib.unwrap().parse::<usize>().unwrap() * 1024
 }
 
-/// The clients ask for 2 GB together.
-#[test]
-fn clients_that_do_not_read_take_little_memory_at_any_node() {
+/// A hundred clients send `commands` and read nothing, at a follower and then at the leader.
+fn stuck_clients_take_little_memory(commands: &[&str]) {
     let flags = [NO_COMPRESSION, "--keys", "together", "--maxmemory", "64mb", "--follower-reads", "no"];
     let cluster = Cluster::start(3, &flags);
     let leader = cluster.foremost_leader();
@@ -124,7 +130,7 @@ fn clients_that_do_not_read_take_little_memory_at_any_node() {
         let before = [0, 1, 2].map(|node| peak_resident_bytes(&cluster, node));
         let mut stuck = connect(&cluster, node, CROWD);
         for client in &mut stuck {
-            (0..20).for_each(|_| client.queue(&[b"LRANGE", b"list", b"0", b"-1"]));
+            commands.iter().for_each(|line| client.queue(&Vec::from_iter(line.split(' ').map(str::as_bytes))));
             client.flush().unwrap();
         }
         cluster[node]
@@ -133,4 +139,16 @@ fn clients_that_do_not_read_take_little_memory_at_any_node() {
         let grown = [0, 1, 2].map(|node| (peak_resident_bytes(&cluster, node) - before[node]) / MIB);
         assert!(grown.iter().all(|mib| *mib < 48), "{grown:?} MiB with clients at {node}; {leader} leads");
     }
+}
+
+const READ: &str = "LRANGE list 0 -1";
+
+#[test]
+fn unread_pipelines_take_little_memory_at_any_node() {
+    stuck_clients_take_little_memory(&[READ; 20]);
+}
+
+#[test]
+fn unread_transactions_take_little_memory_at_any_node() {
+    stuck_clients_take_little_memory(&["MULTI", READ, READ, READ, "EXEC"].repeat(4));
 }

@@ -323,6 +323,8 @@ fn working_memory(page: &mut Page, node: &Node) {
         page.sample("working_memory_bytes", &[("kind", kind)], bytes);
     }
     page.gauge("working_memory_share_bytes", "Working memory that a full node may have; 0: no limit.", working.share);
+    let help = "Connections whose long reply waits for its turn, since others hold the memory for such replies.";
+    page.gauge("clients_awaiting_reply_memory", help, node.clients.replies.credit.waiters());
     let help =
         "Partitions whose checkpoint, backup or snapshot started again, since its pre-images took too much memory.";
     page.counter("snapshot_readers_revoked_total", help, &node.stats.readers_revoked);

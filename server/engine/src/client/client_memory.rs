@@ -7,7 +7,7 @@
 use super::reply_credit::CreditPool;
 use larder_base::clock;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Buffers of at least this size are charged immediately.
@@ -36,6 +36,8 @@ pub struct ClientMemory {
     reply_chunks: AtomicU64,
     /// Boot time at which the client last read output, or at which output began to queue.
     taken_ns: AtomicU64,
+    /// Whether the client has kept the credit for its last long reply for long.
+    pub reads_slowly: AtomicBool,
     /// Sum of all large amounts of the node's clients.
     large_bytes: Arc<AtomicUsize>,
     /// Waiting replies of all clients of the node.
@@ -53,7 +55,7 @@ impl ClientMemory {
     pub fn new(large_bytes: Arc<AtomicUsize>, replies: Arc<WaitingReplies>) -> Self {
         replies.credit.connections.fetch_add(1, Relaxed);
         let (bytes, reply_chunks, taken_ns) = Default::default();
-        Self { bytes, reply_chunks, taken_ns, large_bytes, replies }
+        Self { bytes, reply_chunks, taken_ns, reads_slowly: false.into(), large_bytes, replies }
     }
 
     /// Bytes of one kind.

@@ -13,12 +13,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const UNITS: usize = 256;
 /// The largest credit covers one reply of any length.
 const CREDIT_UNITS_MAX: usize = UNITS / 4;
-/// Pipelines leave room for one such credit, so that a single command does not queue behind them.
-const PIPELINED_UNITS: usize = UNITS - CREDIT_UNITS_MAX;
+/// The units that connections may have together with those of a lower [`Priority`].
+const UNITS_BY_PRIORITY: [usize; 3] = [CREDIT_UNITS_MAX, UNITS - CREDIT_UNITS_MAX, UNITS];
 const POOL_BYTES_MIN: usize = 8 * 1024 * 1024;
 /// The bounds of a connection's room.
 const ROOM_BYTES_MIN: usize = 128 * 1024;
 pub const ROOM_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// Each priority leaves a part of the pool to the higher ones, so that these do not queue behind it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// The client was slow to read its last long reply.
+    SlowReader,
+    Pipeline,
+    SingleCommand,
+}
 
 /// The room and the credit of a node's connections.
 #[derive(Debug)]
@@ -29,8 +38,8 @@ pub struct CreditPool {
     scaled_room_bytes: AtomicUsize,
     pub(super) connections: AtomicUsize,
     waiters: AtomicUsize,
-    all: Arc<Semaphore>,
-    pipelined: Arc<Semaphore>,
+    /// By [`Priority`]. Credit has permits of its own and of all higher ones.
+    units: [Arc<Semaphore>; 3],
 }
 
 impl Default for CreditPool {
@@ -40,8 +49,7 @@ impl Default for CreditPool {
             scaled_room_bytes: 0.into(),
             connections: 0.into(),
             waiters: 0.into(),
-            all: Arc::new(Semaphore::new(UNITS)),
-            pipelined: Arc::new(Semaphore::new(PIPELINED_UNITS)),
+            units: UNITS_BY_PRIORITY.map(|units| Arc::new(Semaphore::new(units))),
         }
     }
 }
@@ -49,7 +57,7 @@ impl Default for CreditPool {
 /// Permission to hold long replies. Dropping it returns it to the pool.
 #[derive(Debug)]
 pub struct Credit {
-    permits: [Option<OwnedSemaphorePermit>; 2],
+    permits: [Option<OwnedSemaphorePermit>; 3],
     unit_bytes: usize,
     units: usize,
 }
@@ -97,11 +105,14 @@ impl CreditPool {
     }
 
     /// Waits for credit of `bytes`, or for the largest. The caller must hold no other, or waiters could deadlock.
-    pub async fn take(&self, bytes: usize, is_pipelined: bool) -> Credit {
+    pub async fn take(&self, bytes: usize, priority: Priority) -> Credit {
         let unit_bytes = self.bytes.load(Relaxed) / UNITS;
         let units = bytes.div_ceil(unit_bytes).clamp(1, CREDIT_UNITS_MAX);
-        let pipelined = if is_pipelined { self.acquire(&self.pipelined, units).await } else { None };
-        Credit { permits: [pipelined, self.acquire(&self.all, units).await], unit_bytes, units }
+        let mut permits = [None, None, None];
+        for (permit, semaphore) in permits.iter_mut().zip(&self.units).skip(priority as usize) {
+            *permit = self.acquire(semaphore, units).await;
+        }
+        Credit { permits, unit_bytes, units }
     }
 
     async fn acquire(&self, semaphore: &Arc<Semaphore>, units: usize) -> Option<OwnedSemaphorePermit> {
@@ -139,6 +150,7 @@ impl Credit {
 
 #[cfg(test)]
 mod tests {
+    use super::Priority::{Pipeline, SingleCommand, SlowReader};
     use super::*;
     use futures::FutureExt;
 
@@ -161,19 +173,21 @@ mod tests {
     }
 
     #[test]
-    fn pipelines_wait_for_credit_but_leave_some_to_single_commands() {
+    fn each_priority_leaves_credit_to_the_higher_ones() {
         let pool = CreditPool::default();
         pool.set_bytes(Some(8 * MIB));
-        let mut held = [(); 3].map(|()| pool.take(usize::MAX, true).now_or_never().unwrap());
+        let slow = pool.take(usize::MAX, SlowReader).now_or_never().unwrap();
+        assert!(pool.take(1, SlowReader).now_or_never().is_none());
+        let mut held = [(); 2].map(|()| pool.take(usize::MAX, Pipeline).now_or_never().unwrap());
         assert!(held.iter().all(|credit| credit.is_largest() && credit.bytes() == 2 * MIB));
-        let mut next = Box::pin(pool.take(MIB, true));
+        let mut next = Box::pin(pool.take(MIB, Pipeline));
         assert!((&mut next).now_or_never().is_none() && pool.waiters() == 1);
-        assert!(pool.take(100 * MIB, false).now_or_never().unwrap().is_largest());
+        assert!(pool.take(100 * MIB, SingleCommand).now_or_never().unwrap().is_largest());
         held[0].shrink_to(MIB);
         let next = next.now_or_never().unwrap();
         assert_eq!((next.bytes(), next.is_largest(), pool.waiters()), (MIB, false, 0));
-        assert!(pool.take(1, true).now_or_never().is_none() && pool.waiters() == 0, "a waiter may give up");
-        drop((held, next));
-        assert_eq!([&pool.all, &pool.pipelined].map(|it| it.available_permits()), [UNITS, PIPELINED_UNITS]);
+        assert!(pool.take(1, Pipeline).now_or_never().is_none() && pool.waiters() == 0, "a waiter may give up");
+        drop((slow, held, next));
+        assert_eq!(pool.units.map(|it| it.available_permits()), UNITS_BY_PRIORITY);
     }
 }

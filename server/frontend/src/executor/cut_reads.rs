@@ -5,11 +5,11 @@
 //! connection:   sends the reply to a, waits for room, and sends GET b | GET c again
 //! ```
 //! Only sub-batches without writes are cut, and the connection runs nothing else meanwhile. So the commands on one key
-//! keep their order.
+//! keep their order. A transaction is sent again as a whole.
 
 use super::ClientExecutor;
-use super::pending::ReplyPlaceholder;
-use super::runner::reply_window::Round;
+use super::pending::{ReplyPart, ReplyPlaceholder};
+use super::runner::reply_window::{Round, release_spare};
 use larder_dispatch::batch::{Delivery, RoutedBatch};
 use larder_engine::client::reply_credit::EarlyReplies;
 use larder_protocol::ReplyBuffer;
@@ -24,9 +24,13 @@ pub(super) async fn answer(
     mut delivered: Vec<Delivery>,
     out: &mut ReplyBuffer,
 ) {
-    while let Some(answered) = placeholders.iter().position(|it| delivered[it.sub_batch].has_cut(it.index)) {
+    while let Some(cut) = placeholders.iter().position(|it| delivered[it.sub_batch].has_cut(it.index)) {
+        let answered = placeholders[..=cut].iter().rposition(|it| it.part != ReplyPart::Next).unwrap_or(0);
         let mut rest = placeholders.split_off(answered);
         let ReplyPlaceholder { at, sub_batch, index, .. } = rest[0];
+        if let Delivery::Applied(replies) = &mut delivered[sub_batch] {
+            replies.bytes.truncate(replies.ends[..index].last().map_or(0, |end| *end as usize));
+        }
         let later = out.as_slice()[at..].to_vec();
         out.truncate(at);
         delivered = executor.answer_delivered(placeholders, delivered, out).await;
@@ -40,30 +44,34 @@ pub(super) async fn answer(
         routed.batch = routed.batch.commands(index..routed.batch.count as usize);
         // The replies that were sent are freed before the wait.
         delivered[sub_batch] = Delivery::Dirty;
-        delivered[sub_batch] = read_on(executor, routed, rest.len()).await;
+        delivered[sub_batch] = read_on(executor, routed, &rest).await;
         executor.log_delivered(sub_batch, routed, &delivered[sub_batch], &rest);
         placeholders = rest;
     }
     executor.answer_delivered(placeholders, delivered, out).await;
 }
 
-/// Sends reads again, with more room each time, until at least the first is answered. The `unanswered` commands of all
-/// sub-batches share the window, since replies stay here until those before them are sent.
-async fn read_on(executor: &mut ClientExecutor, routed: &RoutedBatch, unanswered: usize) -> Delivery {
+/// Sends the reads of a sub-batch again, with more room each time, until at least the first command or transaction is
+/// answered. All `unanswered` commands share the window, since replies stay here until those before them are sent.
+async fn read_on(executor: &mut ClientExecutor, routed: &RoutedBatch, unanswered: &[ReplyPlaceholder]) -> Delivery {
     let (runner, all) = (&mut executor.runner, routed.batch.count as usize);
     let (dispatcher, window) = (&runner.dispatcher, &mut runner.window);
     let pool = &dispatcher.node.clients().replies.credit;
-    let mut count = (window.commands() * all / unanswered).clamp(1, all);
+    let whole = |count: usize| {
+        let own = unanswered.iter().filter(|it| it.sub_batch == unanswered[0].sub_batch);
+        count + own.skip(count).take_while(|it| it.part == ReplyPart::Next).count()
+    };
+    let (first, mut count) = (whole(1), whole((window.commands() * all / unanswered.len()).clamp(1, all)));
     let mut room = window.open(pool, &dispatcher.env, Round::Reads, count).await;
     loop {
         let mut batch = routed.batch.commands(0..count);
-        batch.reply_bytes_max = room.limit(count, count);
+        batch.reply_bytes_max = if count == first { room.limit(1, 1) } else { room.limit(count, count) };
         let attempt = RoutedBatch { partition: routed.partition.clone(), batch, ..*routed };
         let mut delivery = dispatcher.coordinator.deliver(&attempt, dispatcher.now()).await;
-        if delivery.has_cut(0) {
+        if delivery.has_cut(first - 1) {
             // It still holds the memory of the reply that was cut.
             drop(delivery);
-            (room, count) = (window.widen(pool, room).await, 1);
+            (room, count) = (window.widen(pool, room).await, first);
             continue;
         }
         if let Delivery::Applied(replies) = &mut delivery {
@@ -79,13 +87,8 @@ async fn send_early(executor: &mut ClientExecutor, out: &mut ReplyBuffer) {
     let runner = &mut executor.runner;
     // The reply to a client's own write must not arrive without its invalidation.
     let awaits_invalidation = runner.written.lately && runner.session.client.inbox().is_some();
-    if out.total_len() == 0 {
-        // The buffer of an earlier reply must not be kept while the connection waits for credit.
-        *out = ReplyBuffer::new(out.version());
-        return;
-    }
-    if !executor.is_streamed || awaits_invalidation {
-        return;
+    if !executor.is_streamed || awaits_invalidation || out.total_len() == 0 {
+        return release_spare(out);
     }
     runner.dispatcher.routes.until_logged(runner.written.lately).await;
     let replies = std::mem::replace(out, ReplyBuffer::new(out.version()));

@@ -43,7 +43,7 @@ use larder_base::planted::{Bug, planted};
 use larder_commands::scripting::eval::unknown_digest;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::arguments::Commands;
-use larder_engine::client::reply_credit::Credit;
+use larder_engine::client::reply_credit::{Credit, Priority};
 use larder_engine::exec::cost;
 use larder_engine::node::session::Session;
 use larder_engine::scripting::propagation;
@@ -201,7 +201,11 @@ impl ClientExecutor {
     /// read here.
     pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
         self.begin_batch(input.len());
-        self.runner.window.is_pipelined = batch.len() > 1;
+        self.runner.window.priority = match batch.len() {
+            _ if self.runner.session.client.memory.reads_slowly.load(Ordering::Relaxed) => Priority::SlowReader,
+            1 => Priority::SingleCommand,
+            _ => Priority::Pipeline,
+        };
         let mut rest = Cursor { input, batch, at: from };
         while rest.at < batch.len()
             && !self.closing

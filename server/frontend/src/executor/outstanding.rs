@@ -4,7 +4,7 @@ use super::keyed::Cursor;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pieces::{deliver_pieces, is_divisible};
 use super::runner::redirection;
-use super::runner::reply_window::Round;
+use super::runner::reply_window::{Round, release_spare};
 use super::shared_writes::Sharing;
 use super::{ClientExecutor, cut_reads, meter};
 use bytes::Bytes;
@@ -87,10 +87,11 @@ impl ClientExecutor {
         let (dispatcher, commands) = (&self.runner.dispatcher, placeholders.len());
         let route = |(sub_batch, pieces): (_, &Vec<Piece>)| self.route(sub_batch, !pieces.is_empty());
         let mut routed_batches: Vec<RoutedBatch> = sub_batches.into_iter().zip(&pieces).map(route).collect();
-        // A read that is cut runs later. So it must not be part of a transaction, or precede a write to its key.
-        let may_cut = |it: &RoutedBatch| !(it.batch.writes || it.batch.scripts || it.whole || shared_until.is_some());
+        // A read that is cut runs later. So it must not precede a write to its key.
+        let may_cut = |it: &RoutedBatch| !(it.batch.writes || it.batch.scripts || shared_until.is_some());
         let round = if routed_batches.iter().all(may_cut) { Round::Reads } else { Round::Writes };
         let pool = &dispatcher.node.clients().replies.credit;
+        release_spare(out);
         let room = self.runner.window.open(pool, &dispatcher.env, round, commands).await;
         for RoutedBatch { batch, .. } in routed_batches.iter_mut().filter(|routed| may_cut(routed)) {
             batch.reply_bytes_max = room.limit(batch.count as usize, commands);

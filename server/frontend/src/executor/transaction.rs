@@ -15,6 +15,7 @@ pub(super) use queue::Transaction;
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
 use super::runner::redirection;
+use super::runner::reply_window::release_spare;
 use super::wait::count_replicas;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::DatabaseNo;
@@ -34,6 +35,7 @@ use larder_engine::services::reservation::Reservation;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Handler};
+use larder_keyspace::key_map::Place;
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::Replies;
@@ -213,6 +215,7 @@ impl ClientExecutor {
             self.runner.drop_silenced_reply(mark, out);
             return Ok(());
         }
+        release_spare(out);
         let mut replies = None;
         if !watch.is_empty() || !transaction.entries.iter().any(Queued::comes_first) {
             if !is_plain {
@@ -309,9 +312,48 @@ impl ClientExecutor {
             return Ok(Some(Replies::default()));
         };
         self.runner.meter.stop();
-        let batch = self.encode(transaction);
+        let mut batch = self.encode(transaction);
+        let may_repeat =
+            watch.is_empty() && transaction.is_all_data() && !transaction.uses_pubsub && !transaction.searches;
+        let mut attempt = self.runner.begin_attempts(&mut batch, may_repeat).await;
+        let delivered = loop {
+            let delivered = self.deliver_transaction(transaction, watch, place, batch.clone()).await;
+            if let Some(delivered) = self.runner.end_attempt(&mut attempt, &mut batch, delivered).await {
+                break delivered;
+            }
+        };
+        match delivered {
+            // Clients check the reply to EXEC for errors, not its elements.
+            Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
+            Delivery::Applied(replies) => {
+                self.log_queued_commands(transaction, &replies);
+                if self.runner.session.readonly && self.runner.session.port == PortKind::Cluster && !transaction.writes
+                {
+                    let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
+                    let moved = shared.filter_map(|((queued, _), at)| {
+                        redirection(&self.runner.dispatcher, queued.entry.index, place.slot, replies.get(at))
+                    });
+                    moved.take(1).try_for_each(Err)?;
+                }
+                Ok(Some(replies))
+            }
+            Delivery::Dirty => Ok(None),
+            Delivery::Failed(failure) if failure.discards_transaction() => {
+                Err(Rejection::ExecRefused(Box::new(self.runner.dispatcher.router.rejection(failure, place.slot))))
+            }
+            Delivery::Failed(failure) => Err(self.runner.dispatcher.router.rejection(failure, place.slot)),
+        }
+    }
+
+    async fn deliver_transaction(
+        &mut self,
+        transaction: &Transaction,
+        watch: &[Watch],
+        place: Place,
+        batch: EncodedBatch,
+    ) -> Delivery {
         let partition = Arc::clone(self.runner.dispatcher.partition(place.partition));
-        let delivered = match watch {
+        match watch {
             _ if transaction.spans => {
                 let (needs_several_slots, expense) = (transaction.needs_several, Some(&self.runner.expense));
                 self.runner
@@ -346,27 +388,6 @@ impl ClientExecutor {
                     () => self.runner.dispatcher.coordinator.deliver(&routed, self.runner.cached.now).await,
                 }
             }
-        };
-        match delivered {
-            // Clients check the reply to EXEC for errors, not its elements.
-            Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
-            Delivery::Applied(replies) => {
-                self.log_queued_commands(transaction, &replies);
-                if self.runner.session.readonly && self.runner.session.port == PortKind::Cluster && !transaction.writes
-                {
-                    let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
-                    let moved = shared.filter_map(|((queued, _), at)| {
-                        redirection(&self.runner.dispatcher, queued.entry.index, place.slot, replies.get(at))
-                    });
-                    moved.take(1).try_for_each(Err)?;
-                }
-                Ok(Some(replies))
-            }
-            Delivery::Dirty => Ok(None),
-            Delivery::Failed(failure) if failure.discards_transaction() => {
-                Err(Rejection::ExecRefused(Box::new(self.runner.dispatcher.router.rejection(failure, place.slot))))
-            }
-            Delivery::Failed(failure) => Err(self.runner.dispatcher.router.rejection(failure, place.slot)),
         }
     }
 

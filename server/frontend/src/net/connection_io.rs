@@ -34,8 +34,10 @@ const EARLY_BYTES_MAX: usize = 64 * 1024;
 const OUTPUT_KEPT_BYTES_MAX: usize = 512 * 1024;
 /// Poll interval for a client with pending replies.
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
-/// How long a client that is behind may keep credit for which others wait.
-const CREDIT_TIME: Duration = Duration::from_secs(1);
+/// A client that holds credit for this long while it is behind is a slow reader.
+const SLOW: Duration = Duration::from_millis(200);
+/// One that reads nothing for this long is closed, if others wait for its credit.
+const STUCK: Duration = Duration::from_secs(1);
 
 /// The I/O state of one connection.
 pub(super) struct ConnectionIo {
@@ -125,6 +127,7 @@ impl ConnectionIo {
         if sent == length {
             replies.truncate(0);
             if credit.is_some() {
+                self.client.memory.reads_slowly.store(false, Relaxed);
                 // The credit has covered this buffer, too.
                 *replies.bytes_mut() = BytesMut::new();
             }
@@ -169,6 +172,9 @@ impl ConnectionIo {
             Poll::Pending => Poll::Ready(Ok(())),
         };
         let result = self.poll_with_backlog(stream, work).await;
+        if credit.is_some() {
+            self.client.memory.reads_slowly.store(clock::boot_ns() - since_ns >= SLOW.as_nanos() as u64, Relaxed);
+        }
         self.client.set_activity(Activity::Working);
         result
     }
@@ -176,14 +182,18 @@ impl ConnectionIo {
     /// Ends credit that was held since `since_ns`, if others have to wait for it. A client that reads keeps its replies
     /// without credit. One that reads nothing is closed.
     fn give_way(&self, credit: &mut Option<Box<Credit>>, since_ns: u64) -> Result<(), End> {
-        let is_due = || Duration::from_nanos(clock::boot_ns() - since_ns) >= CREDIT_TIME;
-        if credit.is_some() && self.node.clients().replies.credit.waiters() > 0 && is_due() {
-            let memory = &self.client.memory;
-            if memory.replies_stuck_for() >= CREDIT_TIME && memory.get(ClientMemoryKind::Output) >= LARGE_BYTES {
-                super::sweep::evict(&*self.node, &self.client);
-                return Err(End::Lost);
-            }
+        let (held, memory) = (Duration::from_nanos(clock::boot_ns() - since_ns), &self.client.memory);
+        if credit.is_none() || held < SLOW || self.node.clients().replies.credit.waiters() == 0 {
+            return Ok(());
+        }
+        memory.reads_slowly.store(true, Relaxed);
+        // At first, the kernel takes more bytes even for a client that does not read.
+        let stuck = memory.replies_stuck_for();
+        if stuck + SLOW < held && stuck < STUCK || memory.get(ClientMemoryKind::Output) < LARGE_BYTES {
             *credit = None;
+        } else if stuck.min(held) >= STUCK {
+            super::sweep::evict(&*self.node, &self.client);
+            return Err(End::Lost);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Commands whose keys may be in several partitions: they go to the coordinator of distributed transactions.
 
 use super::Runner;
-use super::reply_window::Round;
+use super::reply_window::{Room, Round, release_spare};
 use bytes::BytesMut;
 use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{Delivery, EncodedBatch, Failure};
@@ -23,7 +23,42 @@ pub enum Occasion {
     ExpensiveFragments,
 }
 
+/// An attempt to deliver commands that take effect together, within the reply window.
+pub struct Attempt(Round, Room);
+
 impl Runner {
+    /// Limits the replies of an atomic batch, if it only reads and `may_repeat`.
+    pub async fn begin_attempts(&mut self, batch: &mut EncodedBatch, may_repeat: bool) -> Attempt {
+        let round = if may_repeat && !batch.writes && !batch.scripts { Round::Reads } else { Round::Writes };
+        let pool = &self.dispatcher.node.clients().replies.credit;
+        let room = self.window.open(pool, &self.dispatcher.env, round, 1).await;
+        batch.reply_bytes_max = if round == Round::Reads { room.limit(1, 1) } else { None };
+        Attempt(round, room)
+    }
+
+    /// Returns a delivery that is final. If a read was cut, it waits for more room, and all of the batch has to be sent
+    /// again.
+    pub async fn end_attempt(
+        &mut self,
+        Attempt(round, room): &mut Attempt,
+        batch: &mut EncodedBatch,
+        delivery: Delivery,
+    ) -> Option<Delivery> {
+        let pool = &self.dispatcher.node.clients().replies.credit;
+        let is_cut = delivery.has_cut((batch.count as usize).saturating_sub(1))
+            || matches!(delivery, Delivery::Failed(Failure::ReplyTooLong));
+        if is_cut && batch.reply_bytes_max.is_some() {
+            drop(delivery);
+            *room = self.window.widen(pool, *room).await;
+            batch.reply_bytes_max = room.limit(1, 1);
+            return None;
+        }
+        if let Delivery::Applied(replies) = &delivery {
+            self.window.learn(pool, *round, 1, replies.bytes.len());
+        }
+        Some(delivery)
+    }
+
     /// Has the coordinator run one command.
     pub async fn transact(
         &mut self,
@@ -47,24 +82,18 @@ impl Runner {
         };
         let (is_expensive, needs_several_slots) =
             (occasion == Occasion::ExpensiveFragments, occasion == Occasion::SeveralSlots);
-        let pool = &self.dispatcher.node.clients().replies.credit;
-        let round = if batch.writes || batch.scripts { Round::Writes } else { Round::Reads };
-        let mut room = self.window.open(pool, &self.dispatcher.env, round, 1).await;
+        release_spare(out);
+        let mut attempt = self.begin_attempts(&mut batch, true).await;
         let delivery = loop {
-            batch.reply_bytes_max = if round == Round::Reads { room.limit(1, 1) } else { None };
             let expense = Some(&self.expense);
             let request = Request { is_expensive, needs_several_slots, expense, ..Request::new(&batch) };
             let delivery = self.dispatcher.coordinator.transact(request).await;
-            let is_cut = delivery.has_cut(0) || matches!(delivery, Delivery::Failed(Failure::ReplyTooLong));
-            if !is_cut || batch.reply_bytes_max.is_none() {
+            if let Some(delivery) = self.end_attempt(&mut attempt, &mut batch, delivery).await {
                 break delivery;
             }
-            drop(delivery);
-            room = self.window.widen(pool, room).await;
         };
         match delivery {
             Delivery::Applied(replies) => {
-                self.window.learn(pool, round, 1, replies.bytes.len());
                 self.script_calls.extend(replies.calls_of(0).cloned());
                 self.dispatcher
                     .router

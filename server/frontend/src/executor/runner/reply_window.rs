@@ -4,7 +4,8 @@
 use futures::FutureExt;
 use larder_base::env::Env;
 use larder_base::limits::BATCH_COMMANDS_MAX;
-use larder_engine::client::reply_credit::{Credit, CreditPool, ROOM_BYTES_MAX};
+use larder_engine::client::reply_credit::{Credit, CreditPool, Priority, ROOM_BYTES_MAX};
+use larder_protocol::ReplyBuffer;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use std::time::Duration;
 const FIRST_COMMANDS: usize = 8;
 /// A reply that did not fit gets this many times the room for its next attempt.
 const WIDENING: usize = 16;
+/// The unused part of an output buffer that a waiting connection may keep.
+const SPARE_BYTES_MAX: usize = 128 * 1024;
 /// A round that cannot be cut goes on without credit after this time.
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -31,8 +34,8 @@ pub struct ReplyWindow {
     commands: usize,
     /// By [`Round`].
     mean_bytes: [usize; 2],
-    /// Whether the present batch has several commands.
-    pub is_pipelined: bool,
+    /// That of the present batch.
+    pub priority: Priority,
     /// The credit for the replies of the last round, if they needed any.
     pub credit: Option<Box<Credit>>,
 }
@@ -55,10 +58,19 @@ impl Room {
     }
 }
 
+/// Frees what an earlier or abandoned reply has left unused in `out`. Call it before a wait, which many connections
+/// may share.
+#[inline]
+pub fn release_spare(out: &mut ReplyBuffer) {
+    if out.capacity() > SPARE_BYTES_MAX + 2 * out.len() {
+        *out.bytes_mut() = out.as_slice().into();
+    }
+}
+
 impl ReplyWindow {
     pub fn new(pool: &CreditPool) -> Self {
         let commands = (FIRST_COMMANDS * pool.room_bytes() / ROOM_BYTES_MAX).max(1);
-        Self { commands, mean_bytes: [0; 2], is_pipelined: false, credit: None }
+        Self { commands, mean_bytes: [0; 2], priority: Priority::SingleCommand, credit: None }
     }
 
     /// The most commands of a round; never 0.
@@ -93,7 +105,7 @@ impl ReplyWindow {
 
     async fn take_credit(&mut self, pool: &CreditPool, bytes: usize) -> Room {
         self.credit = None;
-        let credit = self.credit.insert(Box::new(pool.take(bytes, self.is_pipelined).await));
+        let credit = self.credit.insert(Box::new(pool.take(bytes, self.priority).await));
         Room { bytes: credit.bytes(), is_largest: credit.is_largest() }
     }
 
@@ -156,7 +168,7 @@ mod tests {
     fn a_long_reply_makes_no_other_command_wait_for_credit() {
         let (pool, env) = (CreditPool::default(), Env::default());
         pool.set_bytes(Some(8 * MIB));
-        let _all = [(); 4].map(|()| pool.take(usize::MAX, false).now_or_never());
+        let _all = [(); 4].map(|()| pool.take(usize::MAX, Priority::SingleCommand).now_or_never());
         let mut window = ReplyWindow::new(&pool);
         window.learn(&pool, Round::Reads, 1, 3 * MIB);
         for round in [Round::Reads, Round::Writes] {

@@ -16,7 +16,7 @@ use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_engine::client::monitors;
 use larder_engine::exec::budget::ReplyBudget;
-use larder_engine::exec::cost::{self, OFFLOAD_COST};
+use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ impl ClientExecutor {
             let mark = out.len();
             let limit = match transaction.writes {
                 true => ReplyLimit::Fail(budget.bytes_for(spec, handler.1)),
-                false => ReplyLimit::Abandon(cost::REPLY_BYTES_MAX.saturating_sub(mark - start)),
+                false => ReplyLimit::Abandon(self.runner.cached.read_bytes_max.saturating_sub(mark - start)),
             };
             let command = DataCommand { spec, handler, args, key_hash: None };
             let invocation = self.runner.invocation(
