@@ -11,6 +11,7 @@ mod credentials;
 mod descriptors;
 mod dev;
 mod exposure;
+mod freed_memory;
 mod http_client;
 mod huge_pages;
 mod key_sizes;

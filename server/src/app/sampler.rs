@@ -1,5 +1,6 @@
 //! Periodic measurements: command rate, peak memory and resident memory.
 
+use super::freed_memory::FreedMemory;
 use super::node::{Node, index_usage};
 use super::{huge_pages, system};
 use larder_base::clock;
@@ -25,9 +26,6 @@ const STARTUP_ROUNDS: u64 = 2;
 const DISK_ROUNDS: u64 = 2;
 
 const FORECAST_PERIOD_NS: u64 = 200_000_000;
-
-/// Freed memory is returned to the system once the used memory has fallen by this much, and by an eighth.
-const FREED_BYTES_MIN: u64 = 8 * 1024 * 1024;
 
 /// Tells the memory budget of the waiting messages and the interpreters, and returns their size.
 pub(super) fn count_client_memory(node: &Node) -> usize {
@@ -102,7 +100,7 @@ fn bound_compression(node: &Node) {
 
 /// Samples until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
-    let (mut huge_pages, mut most_used) = (false, 0);
+    let (mut huge_pages, mut freed) = (false, FreedMemory::default());
     for round in 0u64.. {
         if round == STARTUP_ROUNDS {
             tokio::task::spawn_blocking(larder_keyspace::release_program_pages);
@@ -121,11 +119,9 @@ pub(super) async fn run(node: Arc<Node>) {
         // This also records the peak.
         let stats = CachedStats::of(&*node);
         huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);
-        most_used = stats.memory.used.max(most_used);
-        if most_used - stats.memory.used > FREED_BYTES_MIN.max(most_used / 8) {
-            // The allocator would keep the pages until the core that has freed them allocates much again.
+        // The program's own pages come and go regardless of the allocator.
+        if system::own_resident_bytes().is_some_and(|resident| freed.is_due(resident as u64, stats.memory.used)) {
             give_back(&node);
-            most_used = 0;
         }
         *node.clients.cached_stats.write() = stats;
         index_usage::measure(&node);
