@@ -153,4 +153,16 @@ impl Keyspace {
             self.access_log.read(region, read.region, read.hash, tick, apply);
         }
     }
+
+    /// Renews the recency of an item that a write has looked up, unless the policy counts uses, or only changes.
+    pub fn renew(&mut self, hash: u64, key: &[u8], touch: Option<Tick>) {
+        let region = self.of_hashed_mut(hash, key);
+        if touch.is_some()
+            && !(region.items.ignores_reads || region.items.heap.uses.tracking().counts())
+            && let Some(found) = region.items.find(hash, key)
+        {
+            let tick = region.use_at(touch);
+            region.items.set_last_access(found.at, tick);
+        }
+    }
 }

@@ -111,7 +111,7 @@ impl Keyspace {
     }
 
     #[inline(always)]
-    fn of_hashed_mut(&mut self, hash: u64, key: &[u8]) -> &mut Region {
+    pub(super) fn of_hashed_mut(&mut self, hash: u64, key: &[u8]) -> &mut Region {
         if self.others.is_empty() { &mut self.own } else { self.change(self.slot_of(hash, key)) }
     }
 
@@ -410,18 +410,6 @@ impl Keyspace {
         }
     }
 
-    /// Renews the recency of an item that a write has looked up at `touch`, unless the policy counts uses, or only changes.
-    pub fn renew(&mut self, hash: u64, key: &[u8], touch: Option<Tick>) {
-        let region = self.of_hashed_mut(hash, key);
-        if touch.is_some()
-            && !(region.items.ignores_reads || region.items.heap.uses.tracking().counts())
-            && let Some(found) = region.items.find(hash, key)
-        {
-            let tick = region.use_at(touch);
-            region.items.set_last_access(found.at, tick);
-        }
-    }
-
     /// Sets the time of an item's last use, at most to that of the latest use of any item (RESTORE's IDLETIME).
     pub fn set_last_access(&mut self, key: &[u8], tick: Tick) {
         self.of_mut(key).set_last_access(key, tick);
@@ -527,11 +515,6 @@ impl Keyspace {
     /// Undoes [`Keyspace::watch`].
     pub fn unwatch(&mut self, key: &[u8], token: &WatchToken) {
         self.of_mut(key).unwatch(key, token);
-    }
-
-    /// Whether a change of `key` would set `token`. Not so once it has changed, also under a savepoint.
-    pub fn is_watched_with(&self, key: &[u8], token: &WatchToken) -> bool {
-        self.of(key).all_watches().any(|watches| watches.has_token(key, token))
     }
 
     /// Marks `key` as awaited by a blocking command such as BLPOP. From now on, touches of `key` are recorded.

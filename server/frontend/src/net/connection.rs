@@ -15,14 +15,13 @@ use larder_engine::client::client_memory::{
     ClientMemoryKind, LARGE_BYTES, LONG_BYTES, UNAUTHENTICATED_COMMAND_BYTES_MAX, UnauthenticatedInput,
 };
 use larder_engine::client::inbox::Inbox;
-use larder_engine::client::reply_credit::EarlyReplies;
 use larder_engine::client::{Activity, Client};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
 use std::future::{Future, poll_fn};
 use std::io;
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::ControlFlow::{Break, Continue};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
@@ -390,15 +389,9 @@ impl Connection {
             while at < complete {
                 let (from, mut has_waited) = (at, false);
                 at = {
-                    let input = &buffers.input[..consumed];
-                    let mut batch = pin!(self.executor.execute(input, &buffers.batch, at, &mut buffers.output));
-                    loop {
-                        match send_while_pending(batch.as_mut(), &mut self.connection_io, stream, &mut has_waited).await
-                        {
-                            Break(at) => break at,
-                            Continue(early) => Box::pin(self.connection_io.write_early(stream, *early)).await?,
-                        }
-                    }
+                    let Buffers { input, batch, output, .. } = &mut *buffers;
+                    let batch = pin!(self.executor.execute(&input[..consumed], batch, at, output));
+                    send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await?
                 };
                 self.connection_io.credit = self.executor.take_credit();
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
@@ -425,8 +418,8 @@ impl Connection {
                 }
             }
             buffers.input.advance(consumed);
-            let rest = buffers.input.len();
             // Buffers are kept only if they hold further input, also while a command waits.
+            let rest = buffers.input.len();
             match rest {
                 0 => buffers.give_back(),
                 _ => self.connection_io.buffers = Some(buffers),
@@ -435,8 +428,7 @@ impl Connection {
                 self.wait(stream).await?;
                 continue;
             }
-            // A protocol error after complete commands is reported by the next turn of the loop, when those are
-            // answered.
+            // A protocol error after complete commands is reported by the next turn, when those are answered.
             if rest == 0 || complete == 0 && !matches!(self.arriving, PartialCommand::Discarded) {
                 return Ok(());
             }
@@ -496,24 +488,30 @@ impl Drop for Connection {
     }
 }
 
-/// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then. It also
-/// returns if the batch has early replies, which must be written before it goes on.
+/// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then. The batch
+/// goes on only once its own early replies are written.
 #[inline]
-pub(super) fn send_while_pending(
+pub(super) async fn send_while_pending(
     mut batch: Pin<&mut impl Future<Output = usize>>,
     connection_io: &mut ConnectionIo,
     stream: &mut Socket,
     has_waited: &mut bool,
-) -> impl Future<Output = ControlFlow<usize, Box<EarlyReplies>>> {
-    poll_fn(move |context| {
-        if let Poll::Ready(at) = batch.as_mut().poll(context) {
-            return Poll::Ready(Break(at));
+) -> Result<usize, End> {
+    loop {
+        let step = poll_fn(|context| {
+            if let Poll::Ready(at) = batch.as_mut().poll(context) {
+                return Poll::Ready(Break(at));
+            }
+            *has_waited = true;
+            // An error is ignored here, since the next write reports it again.
+            let _ = connection_io.poll_send(stream, context);
+            connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
+        });
+        match step.await {
+            Break(at) => return Ok(at),
+            Continue(early) => Box::pin(connection_io.write_early(stream, *early)).await?,
         }
-        *has_waited = true;
-        // An error is ignored here, since the next write reports it again.
-        let _ = connection_io.poll_send(stream, context);
-        connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
-    })
+    }
 }
 
 /// Shuts our side down and reads what the client was still sending. Closing with unread input would send a reset, which

@@ -137,9 +137,7 @@ impl Connection {
             if at < buffers.batch.len() {
                 let input = &buffers.input[..decoded];
                 let batch = pin!(self.executor.execute(input, &buffers.batch, at, &mut replies.output));
-                let ended = send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await;
-                // This executor is not streamed, so it has no early replies.
-                at = ended.break_value().ok_or(End::Lost)?;
+                at = send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await?;
             }
             if at == buffers.batch.len()
                 && let Some(exptime) = translator.take_flush()

@@ -49,6 +49,11 @@ impl Keyspace {
         self.transactions.ownership = Some(ownership);
     }
 
+    /// Whether a change of `key` would set `token`. Not so once it has changed, also under a savepoint.
+    pub fn is_watched_with(&self, key: &[u8], token: &WatchToken) -> bool {
+        self.of(key).all_watches().any(|watches| watches.has_token(key, token))
+    }
+
     /// Whether a transaction has locked a key that is watched with `token`. It may have committed already.
     pub fn is_watched_key_locked(&self, token: &WatchToken) -> bool {
         if planted(Bug::WatchIgnoresLocks) {
