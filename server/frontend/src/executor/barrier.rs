@@ -35,7 +35,12 @@ impl ClientExecutor {
         self.runner.cached.map = Arc::clone(&routed_by);
         let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.runner.dispatcher));
         let in_flight = match &writer {
-            Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),
+            Some(dispatcher) => {
+                let pause = &dispatcher.node.clients().pause;
+                // Reads go on during the pause, and may need the credit.
+                self.runner.window.credit.take_if(|_| pause.holds(true));
+                Some(pause.admit(|| true).await)
+            }
             None => None,
         };
         if let Some((_, true)) = in_flight {

@@ -32,6 +32,9 @@ impl Runner {
         let round = if may_repeat && !batch.writes && !batch.scripts { Round::Reads } else { Round::Writes };
         let pool = &self.dispatcher.node.clients().replies.credit;
         let room = self.window.open(pool, &self.dispatcher.env, round, 1).await;
+        if room.has_waited {
+            self.read_clocks();
+        }
         batch.reply_bytes_max = if round == Round::Reads { room.limit(1, 1) } else { None };
         Attempt(round, room)
     }

@@ -41,12 +41,14 @@ pub struct ReplyWindow {
 }
 
 /// How long the replies of a round may be.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Room {
     /// 0: no limit.
     bytes: usize,
     /// Whether a command that is sent alone has no limit.
     is_largest: bool,
+    /// Whether time may have passed, so that the clocks have to be read again.
+    pub has_waited: bool,
 }
 
 impl Room {
@@ -84,9 +86,9 @@ impl ReplyWindow {
     #[inline]
     pub async fn open(&mut self, pool: &CreditPool, env: &Env, round: Round, commands: usize) -> Room {
         if !pool.is_limited() {
-            return Room { bytes: 0, is_largest: false };
+            return Room::default();
         }
-        let own = Room { bytes: pool.room_bytes(), is_largest: false };
+        let own = Room { bytes: pool.room_bytes(), ..Room::default() };
         let expected = self.mean_bytes[round as usize].saturating_mul(commands);
         if expected <= own.bytes {
             return own;
@@ -94,7 +96,9 @@ impl ReplyWindow {
         let credited = Box::pin(self.take_credit(pool, expected.saturating_mul(2)));
         match round {
             Round::Reads => credited.now_or_never().unwrap_or(own),
-            Round::Writes => Box::pin(env.timeout(PATIENCE, credited)).await.unwrap_or(own),
+            Round::Writes => {
+                Box::pin(env.timeout(PATIENCE, credited)).await.unwrap_or(Room { has_waited: true, ..own })
+            }
         }
     }
 
@@ -106,7 +110,7 @@ impl ReplyWindow {
     async fn take_credit(&mut self, pool: &CreditPool, bytes: usize) -> Room {
         self.credit = None;
         let credit = self.credit.insert(Box::new(pool.take(bytes, self.priority).await));
-        Room { bytes: credit.bytes(), is_largest: credit.is_largest() }
+        Room { bytes: credit.bytes(), is_largest: credit.is_largest(), has_waited: true }
     }
 
     /// Notes that `commands` were answered with `bytes`. The next round is to fill half of the room.
@@ -173,7 +177,7 @@ mod tests {
         window.learn(&pool, Round::Reads, 1, 3 * MIB);
         for round in [Round::Reads, Round::Writes] {
             let room = window.open(&pool, &env, round, 1).now_or_never();
-            assert_eq!(room, Some(Room { bytes: ROOM_BYTES_MAX, is_largest: false }));
+            assert_eq!(room, Some(Room { bytes: ROOM_BYTES_MAX, ..Room::default() }));
         }
     }
 }
