@@ -34,13 +34,9 @@ impl ClientExecutor {
         self.flush(out).await;
         self.runner.cached.map = Arc::clone(&routed_by);
         let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.runner.dispatcher));
+        self.runner.window.give_way_to_pause(&self.runner.dispatcher.node.clients().pause, writer.is_some());
         let in_flight = match &writer {
-            Some(dispatcher) => {
-                let pause = &dispatcher.node.clients().pause;
-                // Reads go on during the pause, and may need the credit.
-                self.runner.window.credit.take_if(|_| pause.holds(true));
-                Some(pause.admit(|| true).await)
-            }
+            Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),
             None => None,
         };
         if let Some((_, true)) = in_flight {

@@ -97,10 +97,7 @@ impl ClientExecutor {
             batch.reply_bytes_max = room.limit(batch.count as usize, commands);
         }
         let writes = routed_batches.iter().any(|routed| routed.batch.writes);
-        if writes && dispatcher.node.clients().pause.holds(true) {
-            // Reads go on during the pause, and may need the credit.
-            self.runner.window.credit = None;
-        }
+        self.runner.window.give_way_to_pause(&dispatcher.node.clients().pause, writes);
         let is_held = || routed_batches.iter().any(|routed| dispatcher.router.is_held_by_pause(&routed.batch));
         let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
         if matches!(in_flight, Some((_, true))) || room.has_waited {

@@ -4,6 +4,7 @@
 use futures::FutureExt;
 use larder_base::env::Env;
 use larder_base::limits::BATCH_COMMANDS_MAX;
+use larder_engine::client::pause::Pause;
 use larder_engine::client::reply_credit::{Credit, CreditPool, Priority, ROOM_BYTES_MAX};
 use larder_protocol::ReplyBuffer;
 use std::num::NonZeroU32;
@@ -121,6 +122,14 @@ impl ReplyWindow {
         let fitting = pool.room_bytes().max(ROOM_BYTES_MAX / WIDENING) / 2 / mean_bytes.max(1);
         self.commands = (self.commands * 4).min(fitting).clamp(1, BATCH_COMMANDS_MAX);
         self.credit.iter_mut().for_each(|credit| credit.shrink_to(bytes));
+    }
+
+    /// Returns the credit if the next commands are `writes` that may wait for CLIENT PAUSE, during which reads go on.
+    #[inline]
+    pub fn give_way_to_pause(&mut self, pause: &Pause, writes: bool) {
+        if self.credit.is_some() && writes && pause.holds(true) {
+            self.credit = None;
+        }
     }
 
     /// Has the next commands go one by one.
