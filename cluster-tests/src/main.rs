@@ -5,7 +5,7 @@
 use clap::{Args, Parser, Subcommand};
 use cluster_tests::simulation::{self, Fault, Feature, Focus, Search, planted, simulate};
 use cluster_tests::soak;
-use larder_base::planted::{Bug, plant};
+use larder_base::planted::Bug;
 use std::ops::Range;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
@@ -179,8 +179,7 @@ impl Simulate {
     }
 
     fn replay(&self, seed: u64) -> ExitCode {
-        plant(self.bug);
-        let run = simulate(seed, self.focus(), true);
+        let run = simulate(seed, self.focus(), self.bug, true);
         run.trace.iter().for_each(|line| println!("{line}"));
         match &run.violation {
             Some(violation) => println!("seed {seed}: {violation}"),

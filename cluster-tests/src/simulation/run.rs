@@ -13,6 +13,7 @@ use super::swarm::{Factors, Feature, Focus};
 use super::{migrations, mirror, operator, panics, search, zones};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, plant};
 use larder_metadata::{MetadataCommand, Settings};
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
@@ -37,8 +38,17 @@ pub struct Run {
 }
 
 /// Runs one seed; with `trace`, events are recorded.
-pub fn simulate(seed: u64, focus: Focus<'_>, trace: bool) -> Run {
+///
+/// Each run has a new thread. Otherwise it would inherit a Lua interpreter, whose instruction count decides when
+/// scripts are interrupted.
+pub fn simulate(seed: u64, focus: Focus<'_>, bug: Option<Bug>, trace: bool) -> Run {
     panic_hook::install();
+    let run = std::thread::scope(|scope| scope.spawn(|| simulate_here(seed, focus, bug, trace)).join());
+    run.unwrap_or_else(|payload| std::panic::resume_unwind(payload))
+}
+
+fn simulate_here(seed: u64, focus: Focus<'_>, bug: Option<Bug>, trace: bool) -> Run {
+    plant(bug);
     let judge = Judge::new(trace);
     let counters: Arc<Counters> = Arc::default();
     let (run_judge, counted) = (Arc::clone(&judge), Arc::clone(&counters));

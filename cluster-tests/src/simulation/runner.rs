@@ -1,7 +1,7 @@
 //! Runs many seeds on several threads.
 
 use super::{Counters, Coverage, Focus, Violation, simulate};
-use larder_base::planted::{Bug, plant};
+use larder_base::planted::Bug;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use std::io::Write;
@@ -89,10 +89,9 @@ impl<'a> Search<'a> {
         std::thread::scope(|scope| {
             for _ in 0..self.threads.max(1) {
                 scope.spawn(|| {
-                    plant(self.bug);
                     while let Some(seed) = next() {
                         let _running = watch(self.focus.replay_command(seed));
-                        let run = simulate(seed, self.focus, false);
+                        let run = simulate(seed, self.focus, self.bug, false);
                         let mut report = report.lock();
                         report.seeds += 1;
                         report.counters.take(&run.counters);
