@@ -20,7 +20,12 @@ pub(super) struct Receiver {
     incoming: Option<Incoming>,
     /// Bytes a second at which the last large snapshot came, and the boot time of its end.
     last: Option<(u64, u64)>,
+    /// The boot time since which snapshots are refused until other replicas have shrunk.
+    deferred_ns: Option<u64>,
 }
+
+/// How long that may last while no other snapshot arrives. A sender notices a lost request in this time.
+const DEFERRAL_NS_MAX: u64 = PART_TIMEOUT.as_nanos() as u64;
 
 /// Smaller snapshots say nothing about the speed of the network.
 const SPEED_BYTES_MIN: u64 = 4 * 1024 * 1024;
@@ -79,17 +84,18 @@ impl Incoming {
 
 impl Receiver {
     pub(super) fn new() -> Self {
-        Self { incoming: None, last: None }
+        Self { incoming: None, last: None, deferred_ns: None }
     }
 
     /// Begins a transfer; one that was going on is dropped. Returns false if this node is already receiving another
-    /// snapshot.
+    /// snapshot, or should first.
     pub(super) fn begin(
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
         partition: &Partition,
         permits: &Arc<tokio::sync::Semaphore>,
+        budget: &MemoryBudget,
         now_ns: u64,
     ) -> Result<bool, Malformed> {
         let transfer = reader.u64()?;
@@ -97,7 +103,13 @@ impl Receiver {
         let meta = reader.snapshot_meta()?;
         let clock = reader.u64()?;
         self.abandon();
+        let deferred_ns = self.deferred_ns.take().filter(|since_ns| now_ns < since_ns + 2 * DEFERRAL_NS_MAX);
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
+        let deferred_ns = deferred_ns.unwrap_or(now_ns);
+        if now_ns < deferred_ns + DEFERRAL_NS_MAX && budget.awaits_shrinking(partition, now_ns) {
+            self.deferred_ns = Some(deferred_ns);
+            return Ok(false);
+        }
         let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
         let speculative = match reader.u64() {
             Ok(term) => {

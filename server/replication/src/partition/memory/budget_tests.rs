@@ -250,3 +250,20 @@ fn an_entry_is_refused_if_nothing_can_be_evicted() {
     leader.budget.set_evicts(false);
     assert_eq!(leader.judge(MIB, 3 * HOUR_NS), Verdict::Refused);
 }
+
+#[test]
+fn a_partition_that_has_grown_waits_for_a_stale_one_that_has_shrunk() {
+    let all = [0, 1].map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None))));
+    let budget = MemoryBudget::new(&PartitionTable::new(all.clone()));
+    budget.set_limit_bytes(100 * MIB);
+    let replica = |id, data| ReportedReplica { partition: PartitionId(id), index: 500, bytes: data * MIB, oldest: 0 };
+    budget.note_report(FOLLOWER, MemoryReport { replicas: vec![replica(0, 70), replica(1, 20)], ..report(0, 0) }, 0);
+    let waits = |now_ns| all.each_ref().map(|partition| budget.awaits_shrinking(partition, now_ns));
+    all[0].footprint.set(1, 20 * MIB);
+    all[1].footprint.set(1, 70 * MIB);
+    assert_eq!((waits(0), waits(HOUR_NS)), ([true, false], [false, false]));
+    all[1].footprint.set(499, 70 * MIB);
+    assert_eq!(waits(0), [false, false], "the other replica is current, and only compresses less");
+    all[1].footprint.set(2, 28 * MIB);
+    assert_eq!(waits(0), [false, false], "there is room");
+}

@@ -26,6 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const FRESH_NS: u64 = 1_000_000_000;
 /// The pause between two reports to one node, unless the demand changes.
 const REPORT_PERIOD_NS: u64 = 10_000_000;
+/// A replica that lacks more entries than this is catching up.
+const LAG_ENTRIES_MAX: u64 = 64;
 
 #[derive(Default)]
 pub(super) struct Peers {
@@ -204,6 +206,24 @@ impl MemoryBudget {
         let peer = self.peer(node)?;
         let report = peer.fresh(now_ns).filter(|report| !report.is_inferred)?;
         report.replicas.iter().find(|replica| replica.partition == id).map(|replica| replica.index)
+    }
+
+    /// Whether a snapshot of `partition` should wait for other replicas to catch up. Partitions grow and shrink while a
+    /// node is away, and it would exceed its limit if it got those that have grown first.
+    pub(crate) fn awaits_shrinking(&self, partition: &Partition, now_ns: u64) -> bool {
+        let all = self.peers.all.read();
+        let latest = |id: PartitionId| {
+            let reports = all.values().filter_map(|peer| peer.fresh(now_ns)).filter(|report| !report.is_inferred);
+            reports.flat_map(|report| &report.replicas).filter(|it| it.partition == id).max_by_key(|it| it.index)
+        };
+        let surplus = |other: &Arc<Partition>| {
+            let (index, latest) = (other.footprint.settled_index()?, latest(other.id())?);
+            (latest.index > index + LAG_ENTRIES_MAX).then(|| other.footprint.data_bytes().saturating_sub(latest.bytes))
+        };
+        let growth = latest(partition.id()).map_or(0, |it| it.bytes.saturating_sub(partition.footprint.data_bytes()));
+        let others = self.partitions.iter().filter(|other| other.id() != partition.id());
+        let stale_bytes: usize = others.filter_map(surplus).sum();
+        self.room().is_some_and(|room| !room.fits(growth) && growth.min(stale_bytes) > room.reserve)
     }
 
     /// This node's report to another one, if one is due. The caller must hold no partition's lock.

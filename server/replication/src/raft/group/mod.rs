@@ -404,9 +404,9 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.raft.handle_transfer_leader(request).await.map_err(|_| None)?.map_err(|_| None)?;
             }
             Kind::SnapshotBegin => {
-                let permits = &self.host.permits_for(&self.partition);
+                let (permits, now_ns) = (&self.host.permits_for(&self.partition), (self.host.env.boot_ns)());
                 let begun =
-                    self.receiver.lock().begin(from, body, &self.partition, permits, (self.host.env.boot_ns)())?;
+                    self.receiver.lock().begin(from, body, &self.partition, permits, &self.host.budget, now_ns)?;
                 return if begun { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotPart => {
