@@ -29,6 +29,37 @@ pub fn parse(text: &str) -> Result<Vec<(&str, Pattern)>, String> {
     Ok(rules)
 }
 
+/// The valid words of a value that probably protect less than was meant, each with the likely intent.
+pub fn likely_mistakes(text: &str) -> Vec<(&str, String)> {
+    const SEPARATORS: [char; 5] = [':', '_', '-', '/', '}'];
+    let intent = |word: &str| {
+        let preset = format!("@{}", word.to_ascii_lowercase());
+        let plain = word.strip_prefix('^').unwrap_or(word);
+        let plain = plain.strip_suffix('$').unwrap_or(plain);
+        match plain.strip_suffix(".*").filter(|prefix| prefix.ends_with(SEPARATORS) || plain != word) {
+            Some(prefix) => Some(format!("{prefix}*")),
+            None if plain.ends_with(':') => Some(format!("{plain}*")),
+            None if plain != word => Some(plain.to_owned()),
+            None => expand(&preset).is_ok().then_some(preset),
+        }
+    };
+    let is_listed = |intent: &str| text.split_whitespace().any(|word| word.eq_ignore_ascii_case(intent));
+    let mistakes = text.split_whitespace().filter_map(|word| Some((word, intent(word)?)));
+    mistakes.filter(|(_, intent)| !intent.is_empty() && !is_listed(intent)).collect()
+}
+
+/// The warning about one of the [`likely_mistakes`].
+pub fn describe_mistake(word: &str, intent: &str) -> String {
+    let effect = match word.strip_suffix('*') {
+        Some(prefix) => format!("the keys that begin with '{prefix}'"),
+        None => "the key of that name".to_owned(),
+    };
+    format!(
+        "'{word}' in {SETTING} protects only {effect}: did you mean '{intent}'? If not, write the character in \
+         question as \\xHH"
+    )
+}
+
 /// The word that [`parse`] reads as this pattern. It is safe between single quotes.
 pub fn format(pattern: &Pattern) -> String {
     let escape = |text: String, special: char| text.replace(special, &format!(r"\x{:02x}", special as u8));
@@ -68,6 +99,21 @@ mod tests {
         assert_eq!(["rq:job:1", "{a}:1", "b c", "a"].map(rule_of), [Some("@rq"), Some("{a}:*"), Some(r"b\x20c"), None]);
         assert!(rules.iter().all(|(name, _)| *name != "@langgraph") && !parse("@langgraph").unwrap().is_empty());
         assert_eq!(parse(""), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn likely_mistakes_name_the_intent() {
+        for (word, intent) in [
+            ("queues", "@queues"),
+            ("RQ", "@rq"),
+            ("session:.*", "session:*"),
+            ("^a.*", "a*"),
+            ("session:", "session:*"),
+        ] {
+            assert!(parse(word).is_ok());
+            assert_eq!(likely_mistakes(&format!("ok {word}")), [(word, intent.to_owned())]);
+        }
+        assert_eq!(likely_mistakes(r"app.* session:* celery @celery \x71ueues session:\x2e*"), []);
     }
 
     #[test]

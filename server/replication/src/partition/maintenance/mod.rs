@@ -162,7 +162,11 @@ impl Maintenance {
     /// a newer one.
     pub fn protect(&self, setting: impl FnOnce() -> String) {
         let mut protection = self.protection.lock();
-        match larder_config::protection::parse(&setting()) {
+        let text = setting();
+        for (word, intent) in larder_config::protection::likely_mistakes(&text) {
+            tracing::warn!("{}", larder_config::protection::describe_mistake(word, &intent));
+        }
+        match larder_config::protection::parse(&text) {
             Ok(rules) => *protection = ProtectionRules::new(rules),
             Err(error) => tracing::error!(%error, "the new value of maxmemory-protect is not applied"),
         }
