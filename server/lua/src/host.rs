@@ -29,6 +29,14 @@ pub trait Host {
 
     /// Polled while the script runs. Returns the error to abort it with, if any.
     fn interrupted(&mut self) -> Option<&'static str>;
+
+    /// Whether the run is brief: it is polled more often, and may allocate only a little.
+    fn is_brief(&self) -> bool {
+        false
+    }
+
+    /// Tells that a brief run has needed more than it may, so that its result is void.
+    fn note_outgrown(&mut self) {}
 }
 
 // The host of the script that runs on this thread. Functions that Lua calls have no lifetime, so they find it here.

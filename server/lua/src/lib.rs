@@ -1,6 +1,7 @@
 //! The Lua runtime of Redis scripts: the sandbox, the libraries, and conversion between replies and Lua values. It
 //! knows nothing of keys or nodes; a [`Host`] executes the commands that scripts call.
 
+mod brief;
 mod decode;
 mod encode;
 mod failure;
@@ -13,6 +14,7 @@ pub mod shebang;
 mod stack;
 mod vm;
 
+pub use brief::{BRIEF_CHECK_INSTRUCTIONS, CHECK_INSTRUCTIONS};
 pub use failure::Failure;
 pub use host::{Host, LogLevel};
 pub use redis::hex;

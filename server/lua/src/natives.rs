@@ -1,9 +1,9 @@
 //! Functions for `sandbox.lua` that Lua's own libraries do not have, or have in a form that scripts must not get.
 
 use crate::failure::{self, Failure, error};
-use crate::registration;
 use crate::stack::guards;
 use crate::vm::Shared;
+use crate::{brief, registration};
 use mlua::chunk::ChunkMode;
 use mlua::{Function, IntoLua, Lua, LuaString, MultiValue, Table, Value};
 use std::cell::RefCell;
@@ -23,14 +23,15 @@ pub fn table(lua: &Lua, shared: &Rc<Shared>, environment: &Environment) -> mlua:
     natives.set("collectgarbage", lua.create_function(collect_garbage)?)?;
     natives.set(
         "text",
-        lua.create_function(|lua, value: Value| match failure::text(&value) {
-            Some(text) => lua.create_string(text)?.into_lua(lua),
-            None => Ok(value),
+        lua.create_function(|lua, value: Value| {
+            brief::note_error(&value);
+            failure::text(&value).map_or(Ok(value), |text| lua.create_string(text)?.into_lua(lua))
         })?,
     )?;
     natives.set(
         "table",
         lua.create_function(|lua, value: Value| {
+            brief::note_error(&value);
             let Some(text) = failure::text(&value).filter(|_| matches!(value, Value::Error(_))) else {
                 return Ok(value);
             };
@@ -49,6 +50,7 @@ pub fn table(lua: &Lua, shared: &Rc<Shared>, environment: &Environment) -> mlua:
     natives.set(
         "failed",
         lua.create_function(move |lua, value: Value| {
+            brief::note_error(&value);
             own.failure.replace(Some(Failure { text: failure::line(&value), place: place(lua) }));
             Ok(())
         })?,

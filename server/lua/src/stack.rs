@@ -128,6 +128,13 @@ pub fn function<E>(
     })
 }
 
+/// Has the interpreter's hook fire after each `instructions`, counted from now.
+pub fn set_hook_period(lua: &Lua, instructions: u32) {
+    let state = lua.exec_raw_lua(RawLua::state);
+    // SAFETY: the hook and its events stay the same, and Lua allows this call at any time.
+    unsafe { ffi::lua_sethook(state, ffi::lua_gethook(state), ffi::lua_gethookmask(state), instructions as c_int) };
+}
+
 /// Calls `function` with the arguments that `push` pushes, under the memory limit `bytes_max` (0: none), and passes the
 /// position of its first result to `read`. `failed` is the error handler: it runs where an error is raised, and its
 /// result is returned as the error.
@@ -229,7 +236,11 @@ impl<'l> Stack<'l> {
     /// serialize to far more than their size in memory.
     #[inline]
     pub fn is_too_long(&self, bytes: usize) -> bool {
-        self.bytes_max != 0 && bytes > self.bytes_max
+        let is_too_long = self.bytes_max != 0 && bytes > self.bytes_max;
+        if is_too_long {
+            crate::brief::note_refusal();
+        }
+        is_too_long
     }
 
     /// Position of the last value.

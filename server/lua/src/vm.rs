@@ -1,5 +1,6 @@
 //! A Lua interpreter with the globals of Redis, and the scripts that it has compiled.
 
+use crate::brief::{self, BRIEF_CHECK_INSTRUCTIONS, CHECK_INSTRUCTIONS};
 use crate::failure::{self, Failure};
 use crate::host::{HOST, Host};
 use crate::redis::Command;
@@ -13,8 +14,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Instructions between two checks for an interrupt: about ten microseconds.
-const INSTRUCTIONS_BETWEEN_CHECKS: u32 = 10_000;
 /// When more scripts than this are compiled, all are dropped, and compiled again when they are next used.
 const COMPILED_MAX: usize = 2_000;
 
@@ -97,7 +96,7 @@ impl Vm {
         let (visible, entries): (Table, Table) = sandbox.call((own, natives))?;
         environment.replace(Some(visible.clone()));
         let own = Rc::clone(&shared);
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_BETWEEN_CHECKS), move |_, _| {
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(CHECK_INSTRUCTIONS), move |_, _| {
             let Some(why) = HOST.is_set().then(|| HOST.with(|host| host.interrupted())).flatten() else {
                 return Ok(VmState::Continue);
             };
@@ -269,8 +268,20 @@ impl Vm {
         read: impl FnOnce(&mut Stack<'_>, usize),
     ) -> Result<(), Failure> {
         self.shared.stopped.set(None);
-        let result =
-            HOST.set(host, || stack::call(&self.lua, function, &self.failed, self.bytes_max.get(), push, read));
+        let (is_brief, refusals) = (host.is_brief(), brief::refusals());
+        let bytes_max = match (self.bytes_max.get(), self.lua.used_memory() + brief::GROWTH_BYTES_MAX) {
+            (bytes_max, _) if !is_brief => bytes_max,
+            (0, brief_max) => brief_max,
+            (bytes_max, brief_max) => bytes_max.min(brief_max),
+        };
+        stack::set_hook_period(&self.lua, if is_brief { BRIEF_CHECK_INSTRUCTIONS } else { CHECK_INSTRUCTIONS });
+        let result = HOST.set(&mut *host, || stack::call(&self.lua, function, &self.failed, bytes_max, push, read));
+        if let Err(error) = &result {
+            brief::note_error(error);
+        }
+        if is_brief && brief::refusals() != refusals {
+            host.note_outgrown();
+        }
         if let Some(json) = &self.json {
             json.reset();
         }

@@ -3,6 +3,7 @@
 //! A guard calls its function in its own place on Lua's stack of calls, so errors are worded and placed as without it.
 //! They jump over the guard's frame, which therefore holds nothing that has to be dropped.
 
+use crate::brief;
 use mlua::{Function, Lua, Table, ffi};
 use std::ffi::{CStr, c_int};
 
@@ -77,6 +78,11 @@ unsafe extern "C-unwind" fn find(state: *mut ffi::lua_State) -> c_int {
 unsafe extern "C-unwind" fn with_pattern(state: *mut ffi::lua_State) -> c_int {
     // SAFETY: the text is that of an argument, and is used before anything else happens.
     unsafe {
+        let is_brief = ffi::lua_gethookcount(state) == brief::BRIEF_CHECK_INSTRUCTIONS as c_int;
+        let is_text = ffi::lua_type(state, 1) == ffi::LUA_TSTRING;
+        if is_brief && is_text && super::text(state, 1).len() > brief::MATCHED_BYTES_MAX {
+            return go_on(state, Some(c"not enough memory"));
+        }
         let is_too_deep = ffi::lua_type(state, 2) == ffi::LUA_TSTRING && is_too_deep(super::text(state, 2));
         go_on(state, is_too_deep.then_some(c"pattern too complex"))
     }

@@ -1,0 +1,44 @@
+//! Brief runs: a script that runs on a thread with other duties must be stopped before it has taken long.
+//!
+//! No hook fires within a library call, whose time grows with its data. So a brief run is checked more often, and may
+//! allocate only a little. A run that fails for that limit has *outgrown* it, also if the script has caught the error,
+//! and has to be repeated as an ordinary one.
+
+use mlua::Value;
+use std::cell::Cell;
+
+/// Instructions between two calls of [`Host::interrupted`](crate::Host::interrupted), in an ordinary and a brief run.
+pub const CHECK_INSTRUCTIONS: u32 = 10_000;
+pub const BRIEF_CHECK_INSTRUCTIONS: u32 = 500;
+/// How much the heap may grow in a brief run.
+pub(crate) const GROWTH_BYTES_MAX: usize = 256 * 1024;
+/// The longest text that a brief run may match against a pattern, which can take quadratic time.
+pub(crate) const MATCHED_BYTES_MAX: usize = 4096;
+
+thread_local! {
+    /// How often scripts on this thread have hit a memory limit. A suspended script counts those of others, too, which
+    /// costs it only a repetition.
+    static REFUSALS: Cell<u64> = const { Cell::new(0) };
+}
+
+pub(crate) fn refusals() -> u64 {
+    REFUSALS.get()
+}
+
+pub(crate) fn note_refusal() {
+    REFUSALS.set(REFUSALS.get() + 1);
+}
+
+/// Counts an error that ends a script, or that it catches, if it is one of memory.
+pub(crate) fn note_error(error: &Value) {
+    const TEXT: &[u8] = b"not enough memory";
+    let says_so = |text: &[u8]| text.windows(TEXT.len()).any(|part| part == TEXT);
+    let is_refusal = match error {
+        Value::String(text) => says_so(&text.as_bytes()),
+        Value::Error(error) => says_so(error.to_string().as_bytes()),
+        _ => false,
+    };
+    if is_refusal {
+        note_refusal();
+    }
+}
