@@ -96,6 +96,20 @@ fn a_full_cache_serves_through_trouble_at_one_node() {
     assert!(counted(&report, "resyncs interrupted after stale items were discarded") >= 2);
 }
 
+#[test]
+fn a_slow_node_slows_nobody_else() {
+    let mut report = run(0..3, Focus::on(&[Feature::LowLoad], &[Fault::SlowNode]));
+    report.take(run(0..3, Focus::on(&[Feature::Sharded, Feature::Wal, Feature::LowLoad], &[Fault::SlowNode])));
+    assert_eq!(counted(&report, "nodes that were avoided and got their work back"), 6);
+    run(0..3, Focus::on(&[Feature::LowLoad], &[Fault::EvenDelays]));
+}
+
+#[test]
+fn a_partition_without_a_majority_fails_at_once() {
+    run(0..4, Focus::on(&[Feature::LowLoad], &[Fault::LostMajority]));
+    run(0..4, Focus::on(&[Feature::Sharded, Feature::LowLoad], &[Fault::LostMajority]));
+}
+
 /// The time is checked in `outages::failover`.
 #[test]
 fn a_failover_takes_at_most_one_and_a_half_seconds() {

@@ -165,6 +165,14 @@ groups:
           summary: "{{ $labels.instance }} has been resyncing for ten minutes"
           description: "Stop no other node. Check the CPU and the network of this one."
 
+      - alert: LarderNodeSlow
+        expr: larder_node_slow > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been slow for ten minutes, for its {{ $labels.cause }}"
+          description: "Other nodes do its work, but would have to wait for it if one of them failed. See larder status."
+
       - alert: LarderSnapshotsRestart
         expr: increase(larder_snapshot_readers_revoked_total[15m]) > 0
         for: 20m

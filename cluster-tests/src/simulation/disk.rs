@@ -33,6 +33,8 @@ pub struct Disk {
     is_full: AtomicBool,
     /// The true time at which `is_full` last changed.
     space_changed_ns: Mutex<Option<u64>>,
+    /// Whether each write of the WAL takes long.
+    is_slow: AtomicBool,
     /// Whether periodic checkpoints do not finish.
     is_stalled: AtomicBool,
     /// Whether the node reaches no save point, and writes only the checkpoints that it is asked for.
@@ -96,6 +98,7 @@ impl Disk {
             loses_marker,
             is_full: false.into(),
             space_changed_ns: Mutex::default(),
+            is_slow: false.into(),
             is_stalled: false.into(),
             is_resting: false.into(),
             is_clean: false.into(),
@@ -120,6 +123,10 @@ impl Disk {
     pub fn counts_as_full(&self) -> bool {
         const NOTICED_NS: u64 = 500_000_000;
         self.is_full() || self.space_changed_ns.lock().is_some_and(|at_ns| current().now_ns() < at_ns + NOTICED_NS)
+    }
+
+    pub fn set_slow(&self, is_slow: bool) {
+        self.is_slow.store(is_slow, Ordering::Relaxed);
     }
 
     pub fn stall_checkpoints(&self, is_stalled: bool) {
@@ -297,7 +304,8 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
     let disk = Arc::clone(disk);
     spawn(async move {
         loop {
-            sleep(Duration::from_micros(below(10_000))).await;
+            let longest_us = if disk.is_slow.load(Ordering::Relaxed) { 200_000 } else { 10_000 };
+            sleep(Duration::from_micros(below(longest_us))).await;
             match disk.is_full() {
                 true => log.full_flag().store(true, Ordering::Relaxed),
                 false => drop(log.write()),

@@ -6,7 +6,7 @@ use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, full_cache, operator, outages, panics, power, restarts, saved_keys, timed};
+use super::{absences, full_cache, operator, outages, panics, power, restarts, saved_keys, slowness, timed};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -131,6 +131,14 @@ factors! {
         FullCache: "full-cache", 25;
         /// Nodes fail while a replica has discarded its stale items for a snapshot.
         InterruptedResync: "interrupted-resync", 15;
+        /// An operator cordons a node, and uncordons it after a while.
+        Cordon: "cordon", 65;
+        /// One node is short of CPU, has a lossy link or a slow disk, or is cordoned. The others must not be slowed.
+        SlowNode: "slow-node", 12;
+        /// All nodes are equally slow, or one is far away. None may be judged slow.
+        EvenDelays: "even-delays", 5;
+        /// Partitions lose their majority. Their commands must fail at once, and work soon after its return.
+        LostMajority: "lost-majority", 10;
     }
 }
 
@@ -169,7 +177,13 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::Absence,
     Fault::FullCache,
     Fault::InterruptedResync,
+    Fault::SlowNode,
+    Fault::EvenDelays,
+    Fault::LostMajority,
 ];
+
+/// Scenarios that bound how long commands take.
+pub const DELAYS: &[Fault] = &[Fault::SlowNode, Fault::EvenDelays, Fault::LostMajority];
 
 /// Scenarios that fill a larger memory with their own keys.
 pub const FULL_CACHES: &[Fault] = &[Fault::FullCache, Fault::InterruptedResync];
@@ -270,12 +284,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::DeafTransfer => timed::transfer_deafly(cluster).await,
         Fault::Join => join(cluster, plan),
         Fault::Drain => drain(cluster, no),
-        Fault::Stop => {
-            record_fault(cluster, "two nodes ask for the stop permit");
-            for (index, no) in cluster.running().into_iter().take(2) {
-                spawn_on(ENV, stop(Arc::clone(cluster), index, no));
-            }
-        }
+        Fault::Stop => stop_two(cluster),
         Fault::MetadataElection => {
             record_fault(cluster, "the metadata group gets another leader");
             cluster.metadata.depose(cluster.metadata.leader());
@@ -315,6 +324,10 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Absence => absences::run(Arc::clone(cluster)).await,
         Fault::FullCache => full_cache::trouble_at_one_node(cluster, index, no).await,
         Fault::InterruptedResync => full_cache::interrupt_resync(cluster, index, no).await,
+        Fault::Cordon => slowness::cordon_for_a_while(cluster, no),
+        Fault::SlowNode => slowness::of_one_node(cluster, index, no).await,
+        Fault::EvenDelays => slowness::even_delays(cluster, index, no).await,
+        Fault::LostMajority => outages::fail_fast(cluster).await,
         Fault::Storm => storm(cluster, plan),
     }
 }
@@ -527,6 +540,13 @@ pub(super) fn drain(cluster: &Arc<Cluster>, no: NodeNo) {
             let _ = metadata.propose(None, command(NodeState::Up)).await;
         }
     });
+}
+
+fn stop_two(cluster: &Arc<Cluster>) {
+    record_fault(cluster, "two nodes ask for the stop permit");
+    for (index, no) in cluster.running().into_iter().take(2) {
+        spawn_on(ENV, stop(Arc::clone(cluster), index, no));
+    }
 }
 
 /// Like `ClusterNode::prepare_stop`: the node asks for permission to stop, hands its leaderships over, and ends its

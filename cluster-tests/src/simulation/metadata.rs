@@ -283,8 +283,11 @@ impl MetadataGroup {
     /// Makes another voter the leader, if one has a majority.
     pub fn depose(&self, leader: Option<NodeNo>) {
         let voters = self.inner.lock().voters.clone();
-        let able: Vec<NodeNo> =
-            voters.into_iter().filter(|no| self.reaches(*no, *no) && self.has_majority(*no)).collect();
+        self.elect_one_of(voters.into_iter(), leader);
+    }
+
+    fn elect_one_of(&self, voters: impl Iterator<Item = NodeNo>, leader: Option<NodeNo>) {
+        let able: Vec<NodeNo> = voters.filter(|no| self.reaches(*no, *no) && self.has_majority(*no)).collect();
         let others: Vec<NodeNo> = able.iter().copied().filter(|no| Some(*no) != leader).collect();
         let from = if others.is_empty() { able } else { others };
         if from.is_empty() {
@@ -357,6 +360,13 @@ impl MetadataPort for View {
 
     fn balance(&self, without: Option<NodeNo>) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(self.metadata.balance(self.me, without))
+    }
+
+    fn hand_over<'a>(&'a self, heirs: &'a BTreeSet<NodeNo>) -> BoxFuture<'a, ()> {
+        if self.metadata.leader() == Some(self.me) {
+            self.metadata.elect_one_of(self.members().0.intersection(heirs).copied(), Some(self.me));
+        }
+        Box::pin(async {})
     }
 
     fn obstacle(&self) -> Option<String> {

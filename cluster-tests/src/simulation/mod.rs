@@ -50,6 +50,7 @@ mod runtime;
 mod saved_keys;
 mod search;
 mod shape;
+mod slowness;
 pub mod soak;
 mod statistics;
 mod streams;

@@ -50,8 +50,20 @@ impl NetworkConditions {
     pub const FAIR: Self = Self { delay_us_max: 400, late_permille: 0, lost_permille: 0, doubled_permille: 0 };
 }
 
+/// What the links of one node add to the delay of each message.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Lag {
+    pub distance: Duration,
+    /// Messages that wait for a retransmission, per thousand.
+    pub resent_permille: u32,
+}
+
+/// The shortest retransmission timeout of TCP.
+const RESEND_TIME: Duration = Duration::from_millis(200);
+
 struct State {
     conditions: NetworkConditions,
+    lags: BTreeMap<NodeNo, Lag>,
     nodes: BTreeMap<NodeNo, Arc<Node>>,
     /// The processes of running nodes, registered or not.
     processes: BTreeMap<NodeNo, Pid>,
@@ -101,6 +113,7 @@ impl Network {
     pub fn new(conditions: NetworkConditions, counters: Arc<Counters>, judge: Arc<Judge>) -> Arc<Self> {
         let state = State {
             conditions,
+            lags: BTreeMap::new(),
             nodes: BTreeMap::new(),
             processes: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -253,6 +266,10 @@ impl Network {
         self.state.lock().conditions = conditions;
     }
 
+    pub fn set_lag(&self, no: NodeNo, lag: Lag) {
+        self.state.lock().lags.insert(no, lag);
+    }
+
     /// Whether two nodes are connected and the process of the second one is not paused.
     pub fn reaches(&self, from: NodeNo, to: NodeNo) -> bool {
         let state = self.state.lock();
@@ -303,6 +320,13 @@ impl Network {
         Duration::from_micros(current().draw(|rng| rng.random_range(20..=longest.max(21))))
     }
 
+    /// The delay of the next message between two nodes.
+    pub fn delay_between(&self, from: NodeNo, to: NodeNo) -> Duration {
+        let lags = [from, to].map(|no| self.state.lock().lags.get(&no).copied().unwrap_or_default());
+        let added = |lag: Lag| lag.distance + RESEND_TIME * chance(lag.resent_permille).into();
+        self.delay() + lags.map(added).iter().sum::<Duration>()
+    }
+
     /// Sends `body` from one node to another and waits for the reply.
     pub async fn call(
         self: Arc<Self>,
@@ -346,7 +370,7 @@ impl Network {
                 let _ = waiting.send(from);
             }
         }
-        sleep(self.delay()).await;
+        sleep(self.delay_between(from, to)).await;
         // Messages for a suspended machine are retransmitted some time after it resumes.
         let mut missed = false;
         while self.is_suspended(to) {
@@ -379,7 +403,7 @@ impl Network {
             let _ = done.send(Err(CallError::Lost));
             return;
         };
-        sleep(self.delay()).await;
+        sleep(self.delay_between(to, from)).await;
         if !self.passes(to, from) {
             return self.lose(to, from, service, done).await;
         }
@@ -407,7 +431,8 @@ impl Network {
 
     /// Reports a lost message, after the time that it takes to notice a dead link.
     async fn lose(&self, from: NodeNo, to: NodeNo, service: u8, done: oneshot::Sender<Result<Bytes, CallError>>) {
-        if service != service::GROUP {
+        // Probes are so frequent that no link would last.
+        if !matches!(service, service::GROUP | service::PROBE) {
             self.lose_link(from, to);
         }
         sleep(ms(if service == service::GROUP { 3000 } else { 800 })).await;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::HostPort;
-use larder_cluster::member::{Member, MemberDependencies};
+use larder_cluster::member::{Member, MemberDependencies, slowness};
 use larder_cluster::replicas::recovery::inspection::Inspection;
 use larder_cluster::rpc::addresses::MemberAddress;
 use larder_cluster::rpc::service;
@@ -218,6 +218,7 @@ impl Node {
         routes.partitions().iter().step_by(2).for_each(|partition| partition.assume_contention());
         let is_far = settings.uses_read_index || (env().random)().is_multiple_of(4);
         member.replicas.follower_reads().set(true, Duration::from_millis(if is_far { 0 } else { 5 }));
+        member.slowness.set_threshold(Duration::from_millis(15));
         let stats = Arc::new(Stats::new(table::named().len()));
         let maintenance =
             Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(budget), Arc::clone(&stats));
@@ -281,7 +282,8 @@ impl Node {
                 }
                 Some(request) => exchange::answer(&*self.port, request),
             },
-            service::LEADERS | service::STALLS => {
+            service::PROBE => slowness::answer_probe(&self.member, from, body).await,
+            service::LEADERS | service::STALLS | service::SLOWNESS => {
                 self.member.on_message(from, number, body);
                 Bytes::new()
             }

@@ -8,6 +8,7 @@ use super::extras::ask_words;
 use super::faults::{crash, record_fault};
 use super::invariants::partition_of;
 use super::network::below;
+use super::node::Node;
 use super::restarts::shut_down;
 use super::runtime::{Pid, current, ms, sleep, spawn_on};
 use crate::process::Value;
@@ -132,6 +133,61 @@ pub(super) async fn of_a_majority(cluster: &Arc<Cluster>) {
     }
     cluster.mend();
     bank.audit(true).await;
+}
+
+/// Pauses two voters of a partition. Five seconds later its commands fail at once, and so do pushes behind them. A
+/// second after the voters are back, they work.
+pub(super) async fn fail_fast(cluster: &Arc<Cluster>) {
+    const PROMISE: &str = "what is known to be down fails at once";
+    let (state, judge) = (cluster.metadata.latest_state(), &cluster.network.judge);
+    let key_of = |number| format!("outage{number}");
+    let voters = |key: &str| Vec::from_iter(state.partitions[partition_of(key, &state).index()].voters.clone());
+    let (down, mut chosen) = (key_of(0), voters(&key_of(0)));
+    chosen.swap_remove(below(3) as usize);
+    let is_paused = |no| chosen.iter().any(|voter| voter.node == no);
+    let up = (1..50).map(key_of).find(|key| voters(key).iter().filter(|voter| is_paused(voter.node)).count() < 2);
+    let (paused, others): (Vec<_>, Vec<_>) =
+        cluster.network.nodes().into_iter().partition(|node| is_paused(node.member.me.node));
+    // Each command gets an error or none, as expected, and all take at most so long.
+    let expect = async |node: &Arc<Node>, commands: &[&str], fails: bool, ms_max: u64| {
+        let words = Vec::from_iter(commands.iter().map(|it| Vec::from_iter(it.split(' ').map(String::from))));
+        let (replies, sent_ns, returned_ns) = ask_words(cluster, &mut node.connect(PORT), &words, OUTAGE_MS).await;
+        let is_expected = |reply: &Value| matches!(reply, Value::Error(_)) == fails;
+        let took_ms = (returned_ns - sent_ns) / 1_000_000;
+        if took_ms > ms_max || !replies.as_ref().is_some_and(|replies| replies.iter().all(is_expected)) {
+            let no = node.member.me.node;
+            judge.report(PROMISE, format!("node {no} answers {commands:?} with {replies:?} after {took_ms} ms"));
+        }
+    };
+    record_fault(cluster, format!("{chosen:?} are paused"));
+    paused.iter().for_each(|node| current().pause(node.pid));
+    sleep(ms(5_000)).await;
+    let (get, set) = (format!("GET {down}"), format!("SET {down} 1"));
+    let other = up.as_ref().unwrap_or(&down);
+    for node in &others {
+        for commands in [
+            &[get.as_str()][..],
+            &[&set, &format!("RPUSH {{{other}}}jobs 1")],
+            &[&format!("MSET {down} 1 {other} 1")],
+            &[&format!("BLPOP {{{down}}}jobs 1")],
+            &[&format!("EVAL return(redis.call('get',KEYS[1])) 1 {down}")],
+            &["DBSIZE"],
+        ] {
+            expect(node, commands, true, 10).await;
+        }
+        if let Some(up) = &up {
+            expect(node, &[&format!("SET {up} 1")], false, LATENCY_MS_MAX).await;
+        }
+    }
+    sleep(ms(below(3_000))).await;
+    paused.iter().for_each(|node| current().resume(node.pid));
+    // A node that was paused knows of no outage, and waits for the leader.
+    let at_once = join_all(paused.iter().map(async |node| expect(node, &[&get], false, LATENCY_MS_MAX).await));
+    let later = join_all(others.iter().map(async |node| {
+        sleep(ms(1_000)).await;
+        expect(node, &[&set, &get], false, FAILOVER_MS).await;
+    }));
+    futures::join!(at_once, later);
 }
 
 /// The checkpoints of a clean shutdown have the open transactions, which are completed after the restart.

@@ -148,6 +148,15 @@ pub const COMMON: &[Row] = &[
     (Bug::QuarantinedRepliesAreSent, &[], &[Panic]),
     (Bug::VerdictIgnoresSoundReplicas, &[], &[FollowersPanic]),
     (Bug::MergeDropsPanicMark, &[LowLoad], &[MergePanic]),
+    (Bug::AvoidedNodeLeads, &[LowLoad], &[SlowNode]),
+    (Bug::AvoidedNodeKeepsReadLease, &[LowLoad], &[SlowNode]),
+    (Bug::ProbeSkipsDisk, &[Wal, LowLoad], &[SlowNode]),
+    (Bug::SlowNodeNeverRecovers, &[LowLoad], &[SlowNode]),
+    (Bug::DelaysAreNotCompared, &[LowLoad], &[EvenDelays]),
+    (Bug::DistanceIsDelay, &[LowLoad], &[EvenDelays]),
+    (Bug::OutageIsIgnored, &[LowLoad], &[LostMajority]),
+    (Bug::OwnPauseIsOutage, &[LowLoad], &[LostMajority]),
+    (Bug::WriteFollowsFailure, &[Sharded, LowLoad], &[LostMajority]),
     (Bug::ScanNeverRestarts, &[Migrations, LowLoad], &[MetadataElection]),
 ];
 

@@ -2,7 +2,7 @@
 
 use super::client::{KINDS, KeyKind, Load, Scripts};
 use super::disk::Persistence;
-use super::faults::{FULL_CACHES, Fault, OUTAGES, PANICS, Plan, RESTART_FAULTS, SCENARIOS};
+use super::faults::{DELAYS, FULL_CACHES, Fault, OUTAGES, PANICS, Plan, RESTART_FAULTS, SCENARIOS};
 use super::network::{NetworkConditions, below, chance};
 use super::node::NodeSettings;
 use super::runtime::MachineClock;
@@ -37,7 +37,7 @@ impl Shape {
             Some(nodes) => (nodes, 12),
             None => draw_size(factors),
         };
-        let is_quiet = factors.has_any(OUTAGES) || factors.has_any(&[Fault::Failover, Fault::FullCache]);
+        let is_quiet = [OUTAGES, DELAYS, &[Fault::Failover, Fault::FullCache]].iter().any(|it| factors.has_any(it));
         let conditions = match below(3) {
             _ if is_quiet => NetworkConditions::FAIR,
             0 => NetworkConditions::FAIR,
@@ -140,6 +140,8 @@ fn draw_size(factors: Factors) -> (usize, u16) {
     let (machines, partitions) = match () {
         () if factors.has_any(&[Fault::Failover]) => (3, 12),
         () if factors.has_any(&[Fault::FullCache]) && is_sharded && chance(500) => (5, 5),
+        () if factors.has_any(DELAYS) && is_sharded && chance(700) => (5, 5),
+        () if factors.has_any(DELAYS) => (3, 3),
         () if factors.has_any(FULL_CACHES) => (3, 1 + u64::from(is_sharded) + below(2)),
         () if factors.has_any(&[Fault::Absence]) => (3 + u64::from(chance(300)), 3 + below(2)),
         () if factors.has_any(OUTAGES) => ([3, 4, 4, 5, 5, 7][below(6) as usize], 4 + below(5)),

@@ -82,6 +82,7 @@ counters! {
     bank_transfer: "transfers between accounts",
     resync_interrupted: "resyncs interrupted after stale items were discarded",
     coordinated_checkpoint: "coordinated checkpoints",
+    slow_node: "nodes that were avoided and got their work back",
     failover: "failovers",
     failover_ms: "milliseconds that they took",
     messages: "messages",

@@ -4,7 +4,7 @@
 //! and many runs together have every pair that [`CONFLICTS`] allows.
 
 use super::extras::Stream;
-use super::faults::{DISK_FAULTS, FULL_CACHES, Fault, OUTAGES, RESTART_FAULTS, SCENARIOS};
+use super::faults::{DELAYS, DISK_FAULTS, FULL_CACHES, Fault, OUTAGES, RESTART_FAULTS, SCENARIOS};
 use std::fmt;
 
 /// Defines an enum of factors. Each has its name on a command line, and how many seeds of a thousand draw it.
@@ -268,6 +268,12 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         features(&[Feature::Migrations, Feature::EarlyRepair, Feature::Protection]),
         "the bounds of this scenario leave no room for keys that move, or for another client that fills the memory",
     ),
+    (
+        faults(DELAYS).union(faults(&[Fault::Cordon])),
+        features(&[Feature::PreviousLevel]),
+        "the last release neither avoids nodes nor announces a lost majority",
+    ),
+    (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),
 ];
 
 /// What is chosen for runs. Their seeds draw the rest.

@@ -23,6 +23,8 @@ pub struct Env {
     pub judge: fn(SkewCorrection),
     /// Boot time in nanoseconds, which leases and durations are measured in.
     pub boot_ns: fn() -> u64,
+    /// The CPU time of the calling thread, in nanoseconds.
+    pub thread_cpu_ns: fn() -> u64,
     /// Time until the next timer tick, for loops that check something periodically ([`clock::until_timer_tick`]).
     pub until_timer_tick: fn(Duration) -> Duration,
     /// The same for loops that may run less often while the node is idle ([`activity`]).
@@ -48,6 +50,7 @@ impl Default for Env {
             held_back_ms: clock::held_back_ms,
             judge: clock::judge,
             boot_ns: clock::boot_ns,
+            thread_cpu_ns: crate::os::thread_cpu_ns,
             until_timer_tick: clock::until_timer_tick,
             until_relaxed_tick: |period| clock::until_timer_tick(activity::relaxed(period)),
             sleep: |time| Box::pin(tokio::time::sleep(time)),

@@ -8,6 +8,12 @@ pub fn thread_id() -> i32 {
     }
 }
 
+/// The CPU time that this thread has used, in nanoseconds.
+pub fn thread_cpu_ns() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
 /// Lowers the priority of this thread for good, if it can. On other systems, the call would affect the whole process.
 pub fn lower_thread_priority(niceness: i32) {
     if cfg!(target_os = "linux") {

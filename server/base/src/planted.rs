@@ -307,6 +307,24 @@ bugs! {
     SearchIgnoresMigration: "search-ignores-migration",
     /// A search leaves out a partition that does not answer.
     SearchIsPartial: "search-is-partial",
+    /// A slow or cordoned node keeps its leaderships.
+    AvoidedNodeLeads: "avoided-node-leads",
+    /// A slow or cordoned follower goes on renewing its read lease.
+    AvoidedNodeKeepsReadLease: "avoided-node-keeps-read-lease",
+    /// A node's delay is not compared with that of the others.
+    DelaysAreNotCompared: "delays-are-not-compared",
+    /// The distance of a node counts as delay.
+    DistanceIsDelay: "distance-is-delay",
+    /// A probe does not wait for the write-ahead log.
+    ProbeSkipsDisk: "probe-skips-disk",
+    /// A node that has recovered stays slow.
+    SlowNodeNeverRecovers: "slow-node-never-recovers",
+    /// Commands wait for a partition that is known to have no majority.
+    OutageIsIgnored: "outage-is-ignored",
+    /// The time in which a node was paused counts as an outage of the others.
+    OwnPauseIsOutage: "own-pause-is-outage",
+    /// A pipelined write runs although an earlier one has failed.
+    WriteFollowsFailure: "write-follows-failure",
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -210,6 +210,7 @@ pub(crate) fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecor
         away: false,
         resuming: false,
         stopped: false,
+        cordoned: false,
         lease: Default::default(),
     }
 }

@@ -86,6 +86,9 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// Whether a node must not lead any partition: its wall clock is skewed, or its disk is full.
     fn must_not_lead(&self, no: NodeNo) -> bool;
 
+    /// Whether a node is slow or cordoned, so that it leads only where no other can.
+    fn is_avoided(&self, no: NodeNo) -> bool;
+
     /// Whether this node has a write-ahead log, so that acknowledged writes must survive a crash of all nodes.
     fn has_wal(&self) -> bool;
 
@@ -349,7 +352,7 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
             .iter()
             .copied()
             .filter(|replica| voters.contains(replica))
-            .min_by_key(|replica| !is_here(&**node, replica.node))
+            .min_by_key(|replica| (!is_here(&**node, replica.node), node.is_avoided(replica.node)))
     };
     let leader = record.replicas().find(|replica| replica.node == leader_node && !state.is_dead(record, *replica));
     let Some(leader) = leader else { return Err("the leader is not among the voters on record".into()) };

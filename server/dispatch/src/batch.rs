@@ -240,6 +240,18 @@ pub enum Delivery {
 }
 
 impl Delivery {
+    /// Whether it has ended with an [outage](crate::replies::is_outage_reply).
+    #[inline]
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Applied(replies) => {
+                replies.len().checked_sub(1).is_some_and(|last| crate::replies::is_outage_reply(replies.get(last)))
+            }
+            Self::Failed(failure) => matches!(failure, Failure::Down | Failure::Uncertain),
+            Self::Dirty => false,
+        }
+    }
+
     /// Whether the read at this position was [cut](EncodedBatch::reply_bytes_max).
     #[inline]
     pub fn has_cut(&self, index: usize) -> bool {

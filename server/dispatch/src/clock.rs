@@ -53,6 +53,6 @@ impl ClockReading {
         options: CommandOptions,
         seed: u64,
     ) -> Invocation<'_> {
-        Invocation { caller, client, options, now: self.wall(), tick: self.tick, seed }
+        Invocation { caller, client, options, now: self.wall(), tick: self.tick, seed, may_restart_offloaded: false }
     }
 }

@@ -44,6 +44,8 @@ pub enum Rejection {
     Moved(Slot, String),
     /// No leader was found in time.
     Down,
+    /// An earlier write of the pipeline got `Down` or `Uncertain`.
+    BehindFailedWrite,
     /// The mode changed while a command on all partitions was in flight. It is executed again.
     KeysMoved,
     /// The command was proposed or sent, and its outcome is unknown.
@@ -132,6 +134,7 @@ impl Rejection {
             Self::DiskFull => "MISCONF Errors writing to the AOF file: No space left on device",
             Self::TooFewReplicas => "NOREPLICAS Not enough good replicas to write.",
             Self::Down => "CLUSTERDOWN The cluster is down",
+            Self::BehindFailedWrite => "CLUSTERDOWN The cluster is down: an earlier write of this pipeline has failed",
             Self::Loading => "LOADING Larder is loading the dataset in memory",
             Self::KeysMoved | Self::Uncertain => {
                 "UNCERTAIN the command was proposed and may or may not have been applied"

@@ -61,3 +61,12 @@ pub(crate) fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Re
 pub(crate) fn reply_at(replies: &Replies, at: usize) -> Bytes {
     replies.bytes.slice_ref(replies.get(at))
 }
+
+/// Whether a reply says that a write has found no leader, or has an unknown outcome. The writes that wait behind it
+/// in a pipeline may rely on it, and are refused.
+#[inline]
+pub fn is_outage_reply(reply: &[u8]) -> bool {
+    let errors: [&[u8]; 3] =
+        [b"-CLUSTERDOWN", b"-UNCERTAIN", b"-EXECABORT Transaction discarded because of: CLUSTERDOWN"];
+    reply.first() == Some(&b'-') && errors.iter().any(|error| reply.starts_with(error))
+}

@@ -35,6 +35,7 @@ impl MetadataState {
             _ if self.cluster.is_none() => Err(Refused::NoCluster),
             C::RegisterNode(registration) => self.register(registration),
             C::SetAddresses { node, client, cluster, peer } => self.set_addresses(node, [client, cluster, peer]),
+            C::SetCordoned { no, cordoned } => self.set_cordoned(no, cordoned),
             C::SetNodeState { no, state } => self.set_node_state(no, state),
             C::ReplaceNode { no, by } => self.replace_node(no, by),
             C::SetAway { no, incarnation, away } => self.set_away(no, incarnation, away),

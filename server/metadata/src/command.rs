@@ -174,6 +174,8 @@ pub enum MetadataCommand {
     AcknowledgeLosses { count: u64 },
     /// Replaces the addresses that this incarnation of a node advertises.
     SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
+    /// Cordons a node, or ends its cordon.
+    SetCordoned { no: NodeNo, cordoned: bool },
 }
 
 /// What a node reports about itself when it starts.
@@ -323,6 +325,7 @@ impl MetadataCommand {
             Self::ForceLevel { .. } => FeatureLevel::FORCED_LEVEL,
             Self::Stopped { .. } | Self::SkipInvalidation { .. } => FeatureLevel::SKIPPED_INVALIDATIONS,
             Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
+            Self::SetCordoned { .. } => FeatureLevel::AVOIDED_NODES,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,

@@ -543,7 +543,7 @@ impl MetadataGroup {
         Precondition::LastMembershipLogId { last_membership_log_id: log_id }
     }
 
-    fn is_fit(&self, no: NodeNo) -> bool {
+    pub(super) fn is_fit(&self, no: NodeNo) -> bool {
         self.metrics(|metrics| is_fit(metrics, no))
     }
 

@@ -28,6 +28,7 @@ impl MetadataState {
         let member = known.filter(|node| !node.state.is_gone());
         // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
+        let cordoned = member.is_some_and(|node| node.cordoned);
         let lease = member.map(|node| node.lease.after_restart(self.level)).unwrap_or_default();
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {
@@ -70,11 +71,21 @@ impl MetadataState {
             away,
             resuming: resumed.iter().any(Option::is_some),
             stopped: false,
+            cordoned,
             lease,
         };
         self.nodes.insert(no, record);
         self.epoch += 1;
         Ok(Applied::Registered { no })
+    }
+
+    pub(super) fn set_cordoned(&mut self, no: NodeNo, cordoned: bool) -> MetadataResponse {
+        self.require(FeatureLevel::AVOIDED_NODES)?;
+        let node = self.nodes.get_mut(&no).filter(|node| !node.state.is_gone()).ok_or(Refused::UnknownNode(no))?;
+        if std::mem::replace(&mut node.cordoned, cordoned) != cordoned {
+            self.epoch += 1;
+        }
+        Ok(Applied::Done)
     }
 
     /// Replaces a node's client, cluster and peer address.

@@ -36,6 +36,9 @@ pub trait MetadataPort: Send + Sync + 'static {
     /// Reselects the metadata voters, excluding `without` if given.
     fn balance(&self, without: Option<NodeNo>) -> BoxFuture<'_, Result<(), MetadataError>>;
 
+    /// Hands the leadership of the metadata group to one of these nodes, if it is a voter that has caught up.
+    fn hand_over<'a>(&'a self, heirs: &'a BTreeSet<NodeNo>) -> BoxFuture<'a, ()>;
+
     /// The transient reason, if any, why this node's metadata replica cannot commit at present.
     fn obstacle(&self) -> Option<String>;
 }
@@ -80,6 +83,14 @@ impl MetadataPort for MetadataGroup {
 
     fn balance(&self, without: Option<NodeNo>) -> BoxFuture<'_, Result<(), MetadataError>> {
         self.balance(without)
+    }
+
+    fn hand_over<'a>(&'a self, heirs: &'a BTreeSet<NodeNo>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(heir) = self.members().0.intersection(heirs).copied().find(|no| self.is_fit(*no)) {
+                let _ = self.transfer_leadership(heir).await;
+            }
+        })
     }
 
     fn obstacle(&self) -> Option<String> {

@@ -141,6 +141,9 @@ pub struct NodeRecord {
     /// The node is shutting down, and its replicas serve nothing until its next start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// An operator wants it to lead nothing, and to hold no read lease.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cordoned: bool,
     #[serde(default, skip_serializing_if = "NodeLease::is_default")]
     pub lease: NodeLease,
 }

@@ -18,8 +18,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The most requests that are served together, and so between two checks that the peer reads the replies.
 const GROUP_MAX: usize = 16;
-/// The most such groups that are served before other tasks get their turn.
+/// The most such groups, and request bytes, that are served before Raft's messages and other tasks get their turn.
 const TURN_GROUPS_MAX: usize = 16;
+const TURN_BYTES_MAX: usize = 256 * 1024;
 
 /// Reads and writes `stream` until either side closes.
 pub(super) async fn run(
@@ -122,13 +123,13 @@ impl Receiver {
 
     /// Serves the requests that it can, and sends the replies that are ready. `None` if the connection is closed.
     fn poll_serve(&mut self, context: &mut Context<'_>) -> Option<()> {
-        let mut groups = 0;
+        let (mut groups, mut bytes) = (0, 0);
         while self.connection.has_room(context.waker())? && !self.held.is_empty() {
-            if groups == TURN_GROUPS_MAX {
+            if groups == TURN_GROUPS_MAX || bytes > TURN_BYTES_MAX {
                 context.waker().wake_by_ref();
                 break;
             }
-            let mut group = self.held.drain(..self.held.len().min(GROUP_MAX));
+            let mut group = self.held.drain(..self.held.len().min(GROUP_MAX)).inspect(|it| bytes += it.body.len());
             self.service.serve_group(&self.from, &mut group, &mut self.answers);
             groups += 1;
         }

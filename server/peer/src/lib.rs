@@ -9,6 +9,7 @@ mod bulk;
 mod calls;
 mod connection;
 mod driver;
+mod fallback;
 mod frame;
 mod handshake;
 mod links;
@@ -152,6 +153,7 @@ pub struct Peers {
     link_connections_max: AtomicUsize,
     /// Peers that this node dials, with the tasks that do.
     dialed: Mutex<BTreeMap<NodeNo, (HostPort, tokio::task::AbortHandle)>>,
+    fallbacks: fallback::Fallbacks,
     warning_limiter: WarningLimiter,
     unauthenticated: Arc<Semaphore>,
     traffic: Arc<Traffic>,
@@ -173,6 +175,7 @@ impl Peers {
             cores,
             link_connections_max: AtomicUsize::new(CONNECTIONS_MAX),
             dialed: Mutex::default(),
+            fallbacks: fallback::Fallbacks::default(),
             warning_limiter: WarningLimiter::default(),
             unauthenticated: Arc::new(Semaphore::new(UNAUTHENTICATED_MAX)),
             traffic: Arc::default(),
@@ -423,6 +426,7 @@ impl Peers {
     /// A connection for the handshake, over TLS if that is wanted.
     async fn connect(&self, address: &HostPort) -> Result<Stream, HandshakeError> {
         let certificates = self.certificates.read().clone();
+        let connect = |address| self.fallbacks.connect(address);
         Ok(match certificates.filter(|certificates| certificates.wanted != TlsMode::No) {
             None => connect(address).await?.into(),
             Some(certificates) => {
@@ -433,6 +437,11 @@ impl Peers {
                 }
             }
         })
+    }
+
+    /// Notes the IP address from which a member has called. It is dialed there while its `advertised` name fails.
+    pub fn note_caller(&self, advertised: &HostPort, caller: std::net::IpAddr) {
+        self.fallbacks.note(advertised, caller);
     }
 
     /// The nodes to which there is a link now.

@@ -334,6 +334,18 @@ fn working_memory(page: &mut Page, node: &Node) {
     page.gauge("replicas_resyncing", "Replicas on this node that are getting new items from another one.", resyncing);
 }
 
+/// Whether this node is slow or cordoned.
+fn avoidance(page: &mut Page, node: &Node) {
+    let me = node.cluster.no();
+    let slow = node.cluster.member().slowness.slow_nodes().get(&me).map(|slow| slow.cause);
+    page.about("node_slow", "gauge", "1 while this node is judged slow, by cause: cpu, network or disk.");
+    for (cause, name) in larder_engine::node::SlowCause::ALL {
+        page.sample("node_slow", &[("cause", name)], u64::from(slow == Some(cause)));
+    }
+    let is_cordoned = node.cluster.state().nodes.get(&me).is_some_and(|record| record.cordoned);
+    page.gauge("node_cordoned", "1 while this node is cordoned.", u64::from(is_cordoned));
+}
+
 /// The slots that take most memory.
 fn slots(page: &mut Page, report: &KeyReport) {
     let shown = || report.slots.iter().take(SLOTS_SHOWN).map(|one| (one.slot.to_string(), one));
@@ -491,7 +503,9 @@ fn cluster(page: &mut Page, node: &Node) {
     applied_indexes(page, node);
     let headless = topology.owners.iter().filter(|owners| owners.leader.is_none()).count();
     page.gauge("partitions_without_leader", "Partitions whose leader this node does not know.", headless);
-    let unserved = topology.owners.iter().filter(|owners| !topology.is_served(owners)).count();
+    let is_down = |id| node.cluster.routes().is_down(larder_base::ids::PartitionId(id));
+    let unserved =
+        (0..).zip(&topology.owners).filter(|(id, owners)| !topology.is_served(owners) || is_down(*id)).count();
     page.gauge(
         "partitions_without_writes",
         "Partitions that accept no writes because their leader or a majority of their replicas is unreachable from \
@@ -505,6 +519,7 @@ fn cluster(page: &mut Page, node: &Node) {
     let away = state.nodes.values().filter(|record| record.away).count();
     let help = "Nodes unreachable for longer than repair-after, whose replicas are rebuilt on others.";
     page.gauge("cluster_nodes_away", help, away);
+    avoidance(page, node);
     let stats = node.cluster.all_stats();
     let left = moves(&state, &stats, |_| true).1.unwrap_or_default();
     page.gauge("copies_moving", "Replicas that rebalancing has yet to transfer.", left.replicas);

@@ -40,6 +40,10 @@ pub fn subcommands() -> Vec<Command> {
             .about("Check that one node answers, regardless of the others: for liveness probes"),
         check(),
         drain(),
+        cordon(),
+        operator("uncordon")
+            .arg(node_argument())
+            .about("End a cordon: the node gets its share of the leaderships back"),
         plan(),
         affinity(),
         keys(),
@@ -82,6 +86,13 @@ fn drain() -> Command {
         .after_help("Ctrl-C only ends the wait. --cancel keeps the node, and data is rebalanced back to it.")
         .arg(node_argument())
         .arg(flag("cancel", "Cancel a drain in progress"))
+}
+
+fn cordon() -> Command {
+    operator("cordon")
+        .about("Take the leaderships and read leases from a node without moving data, and wait until it leads nothing")
+        .after_help("The node still votes and serves clients. The cordon outlasts restarts, until uncordon.")
+        .arg(node_argument())
 }
 
 fn plan() -> Command {

@@ -31,6 +31,7 @@ pub fn env() -> Env {
         held_back_ms: || current().clock(|clock, _| clock.judgement.held_back_ms),
         judge: |judgement| current().judge_clock(judgement),
         boot_ns,
+        thread_cpu_ns: || 0,
         until_timer_tick: |period| period,
         until_relaxed_tick: |period| period,
         sleep: |time| Box::pin(sleep(time)),

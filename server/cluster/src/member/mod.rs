@@ -5,6 +5,7 @@
 //! other members --GROUP, ORDER--> `ReplicaManager` --> groups
 //!               --LEADERS-------> Routes
 //!               --CLOCK---------> clock skew, connectivity
+//!               --PROBE, SLOWNESS> slowness
 //! metadata state --> follow: links; run_replicas: replicas
 //!                    topology, rebalancing throttle, replica renewal
 //! metadata leader -> reconciler
@@ -20,6 +21,7 @@ pub mod rebalancing;
 pub mod reconciling;
 pub(crate) mod renewal;
 pub mod reports;
+pub mod slowness;
 
 use crate::disks::Disks;
 use crate::reconciler::{self, AbsenceTracker};
@@ -88,6 +90,7 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     pub metadata: Arc<dyn MetadataPort>,
     pub links: Arc<dyn PeerLinks>,
     pub messages: Arc<Messages>,
+    pub slowness: slowness::Slowness,
     pub(crate) env: Env,
     pub(crate) disks: Arc<Disks>,
     /// The drained nodes whose saved keys are on other disks, and the target epoch for which that is known.
@@ -142,6 +145,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             wal: OnceLock::new(),
             full_disks: Default::default(),
             follower_reads: Default::default(),
+            avoided: Default::default(),
             diverged: Default::default(),
             budget: Arc::clone(&budget),
             throttle: SnapshotThrottle::default(),
@@ -157,6 +161,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             handed_over: Mutex::default(),
             messages: Messages::new(Arc::clone(&links), env),
             links,
+            slowness: slowness::Slowness::default(),
             work: Mutex::default(),
             stalls: Mutex::default(),
             away: AbsenceTracker::default(),
@@ -188,6 +193,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         spawn(Box::pin(reconciler::run(Arc::clone(self))));
         spawn(Box::pin(Arc::clone(self).hand_over_saved_keys()));
         spawn(Box::pin(clock_skew::run(Arc::clone(self))));
+        spawn(Box::pin(slowness::probe_peers(Arc::clone(self))));
+        spawn(Box::pin(slowness::give_way(Arc::clone(self))));
         spawn(Box::pin(rebalancing::update_throttle(Arc::clone(self))));
         spawn(Box::pin(renewal::run(Arc::clone(self), move || take_number())));
     }
@@ -285,10 +292,12 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Handles a one-way message of another member: LEADERS, STALLS or SENTINEL.
+    /// Handles a one-way message of another member: LEADERS, STALLS, SLOWNESS or SENTINEL.
     pub fn on_message(&self, from: NodeNo, number: u8, body: Bytes) {
         if number == service::LEADERS {
             self.replicas.on_message(from, body);
+        } else if number == service::SLOWNESS {
+            slowness::on_announcement(self, from, &body);
         } else if number == service::STALLS {
             self.stalls.lock().extend(body.as_chunks().0.iter().map(|id| PartitionId(u16::from_le_bytes(*id))));
         } else if let Some(receive) = self.sentinel_receiver.get().filter(|_| number == service::SENTINEL) {

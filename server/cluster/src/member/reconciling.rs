@@ -46,6 +46,10 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
         if no == self.me.node { (self.env.held_back_ms)() > 0 } else { self.skew.lock().must_not_lead(no) }
     }
 
+    fn is_avoided(&self, no: NodeNo) -> bool {
+        self.replicas.host.avoided.contains(no)
+    }
+
     fn is_cut_off(&self, no: NodeNo) -> bool {
         self.reach.lock().cut_off().contains(&no)
     }

@@ -5,6 +5,7 @@ use super::checkpointer::Checkpointer;
 use super::rotation::client_credentials;
 use super::{ClusterNode, ForwardServer};
 use crate::member::clock_skew::ClockReading;
+use crate::member::slowness;
 use crate::routing::forwarding;
 use crate::rpc::addresses::{MemberAddress, MemberAddresses};
 use crate::rpc::control::{CheckStep, ControlReply, ControlRequest};
@@ -56,6 +57,7 @@ impl PeerService for PeerDispatcher {
                 service::GROUP | service::ORDER | service::CHECKPOINT | service::CLOCK | service::NODE_LEASE,
                 Some(node),
             ) if !guest => node.member.answer(number, body),
+            (service::PROBE, Some(node)) if !guest => slowness::answer_probe(&node.member, from.no, body),
             (service::GROUP, None) if !guest => Box::pin(async { larder_replication::raft::refusal() }),
             (service::METADATA, _) if !guest => {
                 let metadata = self.metadata.clone();
@@ -325,6 +327,7 @@ impl ControlHandler {
             let at = places.into_iter().find(|other| other.no == place.no).map_or(place.peer, |other| other.peer);
             return ControlReply::Running { at };
         }
+        self.from.route.inspect(|route| self.peers.note_caller(&place.peer, route.remote));
         self.addresses.note([place]);
         ControlReply::Members { places: self.addresses.places(), reachable: self.reachable() }
     }

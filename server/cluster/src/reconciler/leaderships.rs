@@ -134,7 +134,9 @@ impl Leaderships {
         let next = (0..now.len()).find_map(|index| {
             let (from, to) = (now[index]?, wanted[index]?);
             let is_due = is_calm && !is_early(from, to) || !fit[index].contains(&from);
-            (from != to && is_due && is_here(&**node, from)).then_some((index, from, to))
+            // An avoided node hands over by itself, and two transfers at once could split the votes.
+            let hands_over = node.is_avoided(from) && !node.is_avoided(to);
+            (from != to && is_due && !hands_over && is_here(&**node, from)).then_some((index, from, to))
         });
         let Some((index, from, to)) = next else { return Ok(()) };
         let (record, partition) = (&state.partitions[index], PartitionId(index as u16));
@@ -149,7 +151,8 @@ impl Leaderships {
     }
 }
 
-/// For each partition, the nodes that may lead it. If any of them is fully connected, only those qualify.
+/// For each partition, the nodes that may lead it. If any of them is fully connected, only those qualify, and of
+/// them those that are not avoided.
 fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Vec<Vec<NodeNo>> {
     let unfit: BTreeSet<NodeNo> = state.nodes.keys().copied().filter(|no| node.must_not_lead(*no)).collect();
     let fit = |record| {
@@ -157,8 +160,11 @@ fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Vec<V
             is_here(&**node, replica.node) && !state.is_dead(record, **replica) && !unfit.contains(&replica.node)
         };
         let usable: Vec<NodeNo> = record.voters.iter().filter(usable).map(|replica| replica.node).collect();
-        let reaching: Vec<NodeNo> = usable.iter().copied().filter(|no| !node.is_cut_off(*no)).collect();
-        if reaching.is_empty() { usable } else { reaching }
+        let prefer = |all: Vec<NodeNo>, is_worse: &dyn Fn(NodeNo) -> bool| {
+            let better: Vec<NodeNo> = all.iter().copied().filter(|no| !is_worse(*no)).collect();
+            if better.is_empty() { all } else { better }
+        };
+        prefer(prefer(usable, &|no| node.is_cut_off(no)), &|no| node.is_avoided(no))
     };
     state.partitions.iter().map(fit).collect()
 }

@@ -79,6 +79,10 @@ impl MetadataPort for InstantMetadata {
         Box::pin(async { Ok(()) })
     }
 
+    fn hand_over<'a>(&'a self, _: &'a BTreeSet<NodeNo>) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
     fn obstacle(&self) -> Option<String> {
         None
     }
@@ -125,6 +129,10 @@ impl ReconcilerNode for Leader {
 
     fn term_of(&self, _: PartitionId) -> u32 {
         self.term
+    }
+
+    fn is_avoided(&self, no: NodeNo) -> bool {
+        self.state().nodes.get(&no).is_some_and(|node| node.cordoned)
     }
 
     fn is_cut_off(&self, no: NodeNo) -> bool {

@@ -1,10 +1,11 @@
-//! Leader announcements: each node tells its peers which partitions it leads. This is soft state, which the metadata
-//! group does not record.
+//! Leader announcements: each node tells its peers which partitions it leads, and which of them have lost their
+//! majority. This is soft state, which the metadata group does not record.
 
-use super::manager::{Broadcast, MAINTENANCE_PERIOD, ReplicaManager};
+use super::manager::{Broadcast, MAINTENANCE_PERIOD, ReplicaCell, ReplicaManager};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, planted};
 use larder_replication::partition::{Partition, Role};
 use larder_replication::raft::codec::Reader;
 use openraft::{AsyncRuntime, Instant};
@@ -14,6 +15,13 @@ use std::time::Duration;
 /// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
 /// has this number, and nodes at the first feature level stop parsing at it.
 const ALL_KEYS: u16 = u16::MAX;
+/// Another one, for the last entries: each has, in place of a term, a partition whose leader has no majority. Version
+/// 0.4 stops parsing at it.
+const NO_MAJORITY: u16 = u16::MAX - 1;
+/// A partition is down after this time without a sign of its majority, plus the interval of the announcements.
+const SILENT_MAX: Duration = Duration::from_millis(3750);
+/// A longer time between two turns counts as this much, since this node did not run meanwhile.
+const TURN_MAX: Duration = Duration::from_millis(150);
 /// A peer can miss an announcement only around a change of the topology. This long after one, repeats slow down.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 
@@ -27,7 +35,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let (mut topology, mut changed_at) = (self.routes.topology(), announced_at);
         loop {
             let until_tick = (self.host.env.until_relaxed_tick)(MAINTENANCE_PERIOD / 4);
+            let asleep_at = RT::Instant::now();
             let _ = RT::timeout(until_tick, self.host.roles_changed.notified()).await;
+            let slept = asleep_at.elapsed().min(if planted(Bug::OwnPauseIsOutage) { Duration::MAX } else { TURN_MAX });
+            let silent_max = SILENT_MAX + MAINTENANCE_PERIOD * 5 * topology.broadcast_slowdown();
+            for partition in self.routes.partitions().iter() {
+                partition.availability.pass(slept.as_nanos() as u64, silent_max.as_nanos() as u64);
+            }
             let leader_announcement = self.leader_announcement();
             if leader_announcement != last || !Arc::ptr_eq(&topology, &self.routes.topology()) {
                 (topology, changed_at) = (self.routes.topology(), RT::Instant::now());
@@ -44,9 +58,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     /// Encodes the partitions that this node leads as `generation: u32, partition: u16, term: u32` each. If keys have
-    /// ever been merged, an entry for [`ALL_KEYS`] follows. Also updates the local routes.
+    /// ever been merged, an entry for [`ALL_KEYS`] follows, and then those for [`NO_MAJORITY`]. Also updates the local
+    /// routes.
     fn leader_announcement(&self) -> Bytes {
-        let mut out = BytesMut::new();
+        let (mut out, mut without_majority, now_ns) = (BytesMut::new(), Vec::new(), (self.host.env.boot_ns)());
         for (index, slot) in self.cells().iter().enumerate() {
             let id = PartitionId(index as u16);
             if self.partition(id).is_absent() {
@@ -58,7 +73,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let generation = slot.generation.load(atomic::Ordering::Acquire) as u32;
             // A replica of the previous generation lives until the next one starts. Its term would outrank the new
             // leader's.
-            if group.is_some_and(|group| group.generation() < generation) {
+            if group.as_ref().is_some_and(|group| group.generation() < generation) {
                 continue;
             }
             match role {
@@ -67,6 +82,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                     out.put_u32_le(generation);
                     out.put_u16_le(id.0);
                     out.put_u32_le(term);
+                    match self.partition(id).has_node_lease(now_ns) && group.is_none_or(|it| it.has_majority()) {
+                        true => self.routes.note_majority(id),
+                        false => without_majority.push(id),
+                    }
                 }
                 // An empty replica that waits to be added must not erase the route to the partition's solo leader.
                 Role::Follower(None) if term == 0 => {}
@@ -91,21 +110,30 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             out.put_u16_le(ALL_KEYS);
             out.put_u32_le(map_epoch.0);
         }
+        for id in without_majority {
+            out.put_u32_le(0);
+            out.put_u16_le(NO_MAJORITY);
+            out.put_u32_le(id.0.into());
+        }
         out.freeze()
     }
 
     /// Applies another node's leader announcement to the local routes.
     pub fn on_message(&self, from: NodeNo, body: Bytes) {
-        let mut reader = Reader(body);
+        let (mut reader, mut with_majority) = (Reader(body), Vec::new());
         while let (Ok(generation), Ok(partition), Ok(term)) = (reader.u32(), reader.u16(), reader.u32()) {
-            if partition == ALL_KEYS {
-                self.routes.observe_map_epoch(PartitionMapEpoch(term), (self.host.env.boot_ns)());
-                return;
-            }
-            let Some(slot) = self.slots.get(usize::from(partition)) else { return };
-            if u64::from(generation) >= slot.generation.load(atomic::Ordering::Acquire) {
-                self.routes.observe_leader(PartitionId(partition), term, Some(from));
+            let is_current =
+                |slot: &ReplicaCell<RT>| u64::from(generation) >= slot.generation.load(atomic::Ordering::Acquire);
+            match partition {
+                ALL_KEYS => self.routes.observe_map_epoch(PartitionMapEpoch(term), (self.host.env.boot_ns)()),
+                NO_MAJORITY => with_majority.retain(|id: &PartitionId| u32::from(id.0) != term),
+                _ if self.slots.get(usize::from(partition)).is_some_and(is_current) => {
+                    self.routes.observe_leader(PartitionId(partition), term, Some(from));
+                    with_majority.push(PartitionId(partition));
+                }
+                _ => {}
             }
         }
+        with_majority.into_iter().for_each(|id| self.routes.note_majority(id));
     }
 }

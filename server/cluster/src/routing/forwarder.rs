@@ -89,7 +89,8 @@ fn outcome_of(reply: Result<Bytes, CallError>) -> SubBatchOutcome {
 }
 
 impl Routes {
-    /// Sends a request to another node's replica. A hung node is sent no commands until it responds again.
+    /// Sends a request to another node's replica. A hung node is sent no commands until it responds again, nor is a
+    /// partition that is down.
     pub fn send(&self, to: NodeNo, mut request: Forward) -> SentRequest {
         use ForwardKind::{Fence, Outcome, ReplicaManager, Run, Unwait, Unwatch, Wait};
         let (service, waits) = match request.kind {
@@ -109,7 +110,7 @@ impl Routes {
             let send =
                 || forwarder.links.connection(to, path)?.call(service, &request, Urgency::Now, LEADER_CHECK_PERIOD);
             match request.kind {
-                _ if !forwarder.hung.has(to) => send(),
+                _ if !forwarder.hung.has(to) && !self.is_down(request.partition) => send(),
                 // These release state on the peer.
                 Unwait { .. } | Unwatch { .. } => send(),
                 // A fence must be there before any later write. Its reply is not waited for.
@@ -152,7 +153,7 @@ impl Routes {
         let until_deposed = async {
             let mut was_deposed = false;
             loop {
-                match self.has_happened(&leader_change) {
+                match self.has_happened(&leader_change) || probes && self.is_down(leader_change.partition) {
                     true if was_deposed => return,
                     is_deposed => was_deposed = is_deposed,
                 }

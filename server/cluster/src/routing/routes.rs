@@ -186,7 +186,7 @@ impl Leader {
 /// Detects that another node has taken over the partition since a request was sent, so that the sender can stop
 /// waiting.
 pub(super) struct LeaderChange {
-    partition: PartitionId,
+    pub partition: PartitionId,
     pub to: NodeNo,
     pub term: u32,
     restarts: u32,
@@ -433,7 +433,21 @@ impl Routes {
             let newer = (old >> 32) as u32 <= term && (node.is_some() || (old >> 32) as u32 == term);
             (newer && old != hint).then_some(hint)
         });
+        // A majority has just elected the leader of a new term.
+        if updated.is_ok_and(|old| ((old >> 32) as u32) < term) {
+            self.note_majority(partition);
+        }
         updated.is_ok()
+    }
+
+    pub(crate) fn note_majority(&self, partition: PartitionId) {
+        self.partitions.get(partition.index()).inspect(|partition| partition.availability.note_majority());
+    }
+
+    /// Whether a partition is known to have no leader with a majority.
+    #[inline]
+    pub fn is_down(&self, partition: PartitionId) -> bool {
+        self.partitions.get(partition.index()).is_some_and(|partition| partition.availability.is_down())
     }
 
     /// A fingerprint of all leaders and terms. It changes when any partition gets a new leader or term.

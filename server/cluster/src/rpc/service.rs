@@ -24,5 +24,9 @@ pub const NODE_LEASE: u8 = 12;
 pub const STALLS: u8 = 13;
 /// Reports, releases and reads the sections of a node's checkpoint.
 pub const CHECKPOINT: u8 = 14;
+/// Measures a node's delay, and tells it how late its answers have been.
+pub const PROBE: u8 = 15;
+/// One-way announcements of nodes that are judged slow.
+pub const SLOWNESS: u8 = 16;
 /// Joining, and other requests of nodes that are not members yet.
 pub const CONTROL: u8 = 6;

@@ -2,12 +2,12 @@
 
 use super::BASE;
 use larder_base::clock;
-use larder_engine::exec::cost::OFFLOAD_COST;
+use larder_engine::client::monitors;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
 use larder_engine::node::node_of;
 use larder_engine::scripting::propagation;
-use larder_engine::scripting::runner::{Permits, Runner, holds_all};
+use larder_engine::scripting::runner::{Ending, Permits, Runner, holds_all};
 use larder_engine::scripts::functions::{Library, Loader};
 use larder_engine::scripts::vm::with_vm;
 use larder_engine::scripts::{Script, Scripts};
@@ -234,18 +234,18 @@ pub(super) fn run(
     };
     let mut runner = Runner::new(context, scripts, permits, function);
     let result = code.run(scripts, Inputs { keys, arguments }, seed, &mut runner, reply);
-    let (spent, again, elsewhere) = (runner.spent(), runner.again, runner.elsewhere.take());
-    let is_rolled_back = runner.end();
+    let elsewhere = runner.elsewhere.take();
+    let ending = runner.end();
     context.keyspace.select(database);
     // The part of a script that ran before its rollback says nothing about the cost of the whole.
-    if is_rolled_back {
-        return Err(CommandError::RolledBack);
-    }
-    if let Code::Script(script) = code {
-        script.note_run(spent > OFFLOAD_COST);
-    }
-    if again {
-        return Err(CommandError::RestartOffloaded);
+    match (ending, code) {
+        (Ending::LeftSlot, _) => return Err(CommandError::RolledBack),
+        (Ending::MustRestart, _) => {
+            drop(monitors::take_calls());
+            return Err(CommandError::RestartOffloaded);
+        }
+        (Ending::Done { was_slow }, Code::Script(script)) => script.note_run(was_slow),
+        (Ending::Done { .. }, Code::Function(..)) => {}
     }
     if let (Some(elsewhere), Some(node)) = (elsewhere, node_of(scripts)) {
         let command = if let Code::Script(_) = code { "eval" } else { "fcall" };

@@ -101,6 +101,15 @@ pub(super) const SETTINGS: &[Setting] = &[
          followers ask for the read index",
     ),
     setting(
+        "slow-node-threshold",
+        Kind::Integer(0, 1000),
+        "15",
+        Runtime,
+        "MILLISECONDS",
+        "Milliseconds by which a node must keep answering later than the others to be judged slow, and lose its \
+         leaderships and read leases; 0: this node judges no other, and is never judged",
+    ),
+    setting(
         "affinity-learning",
         Kind::YesNo,
         "yes",

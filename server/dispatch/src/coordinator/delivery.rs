@@ -67,13 +67,19 @@ impl Coordinator {
             lengths.push(command.bytes);
         }
         let (mut start, mut all, mut calls) = (lengths.iter().take(first).sum::<usize>(), Vec::new(), Vec::new());
-        let mut slow = Vec::new();
+        let (mut slow, mut has_failed_write) = (Vec::new(), false);
         for (at, length) in lengths.into_iter().skip(first).enumerate() {
             let bytes = routed.batch.bytes.slice(start..start + length);
             start += length;
             let (port, expense) = (routed.port, OnceLock::new());
             let delivery = match routed.with_commands(&routed.partition, bytes) {
-                Some(one) => self.transact(Request { port, expense: Some(&expense), ..Request::new(&one.batch) }).await,
+                Some(_) if has_failed_write => Delivery::Failed(Failure::Down),
+                Some(one) => {
+                    let request = Request { port, expense: Some(&expense), ..Request::new(&one.batch) };
+                    let delivery = self.transact(request).await;
+                    has_failed_write = one.batch.writes && delivery.is_outage();
+                    delivery
+                }
                 None => Delivery::Failed(Failure::Uncertain),
             };
             slow.extend(expense.get().map(|expense| (at as u32, expense.0.us)));

@@ -256,7 +256,10 @@ impl Coordinator {
                 is_retried |= reason != AbortReason::Restart;
                 if matches!(reason, AbortReason::HeldUp(_) | AbortReason::Aborted) {
                     let now_ns = self.router.now().boot_ns;
-                    if now_ns >= *give_up_ns.get_or_insert(now_ns + PATIENCE_NS) {
+                    let is_down = |id| self.router.partition(id).availability.is_down();
+                    if matches!(reason, AbortReason::HeldUp(id) if is_down(id))
+                        || now_ns >= *give_up_ns.get_or_insert(now_ns + PATIENCE_NS)
+                    {
                         return Delivery::Failed(Failure::Down);
                     }
                     (self.router.env.sleep)(RETRY_PAUSE).await;
@@ -271,7 +274,9 @@ impl Coordinator {
     /// Chooses how commands on several slots run. Returns true if the cluster is in single-partition mode now, and
     /// false if they need distributed transactions.
     pub async fn choose_single_partition(&self) -> bool {
-        self.placement.prefers_merge() && Box::pin(self.placement.merge_keys_without_waiting()).await
+        // A change of mode needs every partition.
+        let is_any_down = || self.router.routes.partitions().iter().any(|it| it.availability.is_down());
+        self.placement.prefers_merge() && !is_any_down() && Box::pin(self.placement.merge_keys_without_waiting()).await
     }
 
     /// Delivers the commands as one sub-batch, if one partition has all their keys.

@@ -111,7 +111,7 @@ impl Router {
     #[inline]
     fn applied(&self, routed: &RoutedBatch, replies: Replies) -> Delivery {
         // Other commands look for the leader with the full timeout again.
-        routed.partition.note_leader_found();
+        routed.partition.availability.note_leader_found();
         replies.lookups.count_into(&self.stats);
         Delivery::Applied(replies)
     }

@@ -1,41 +1,29 @@
 //! Runs commands on the local replica of a partition: at once under its lock, or through its proposer.
 
 use super::Router;
+use super::batch_run::{BatchRun, Place};
 use super::keys_scan::KeysScan;
 use crate::batch::{EncodedBatch, Submission};
 use crate::clock::ClockReading;
 use crate::local_check::{LocalWork, NotLocal, check_local, estimate_cost};
 use crate::replies::busy;
-use crate::serve::PREFETCHED_KEYS_MAX;
 use crate::watched_keys::WatchedKeys;
 use bytes::Bytes;
 use larder_base::ids::DatabaseNo;
-use larder_base::limits::REPLY_BYTES_MAX;
-use larder_base::random;
 use larder_config::setting;
-use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
-use larder_engine::exec::run::RunOutcome;
-use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::transaction::claims;
 use larder_keyspace::Scope;
-use larder_protocol::ReplyBuffer;
 use larder_replication::partition::follower_reads::serves_as_follower;
 use larder_replication::partition::{
     LockCheck, LockedState, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
     SubBatchOutcome, lock_queue,
 };
-use larder_telemetry::Timing;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{SemaphorePermit, oneshot};
-
-/// Room for the replies of a sub-batch is reserved at once, rather than by doubling.
-const USUAL_REPLY_BYTES: usize = 128;
-const RESERVED_REPLIES_MAX: usize = 64;
 
 /// A sub-batch, with the keys that its transaction watches.
 struct BatchWork<'a> {
@@ -95,73 +83,9 @@ impl LocalWork for BatchWork<'_> {
 }
 
 impl EncodedBatch {
-    /// Runs its commands, which were inspected before, under the lock of their partition.
-    ///
-    /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any
-    /// reply, a command whose reply exceeds the [`ReplyBudget`] is answered with an error instead. If the batch's own
-    /// limit is lower, the reads beyond that are cut.
-    fn run(
-        &self,
-        state: &mut impl LockedState,
-        mut now: ClockReading,
-        mut seed: u64,
-        reply_max: usize,
-        timing: &Timing,
-    ) -> Option<(Replies, RunOutcome)> {
-        let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
-        out.reserve((self.count as usize).min(RESERVED_REPLIES_MAX) * USUAL_REPLY_BYTES);
-        let mut reader = BatchReader::new(&self.bytes);
-        let mut keys = self.keys.iter().copied();
-        if self.keys.len() > PREFETCHED_KEYS_MAX {
-            state.keyspace.prefetch_items(keys.clone().flatten().take(32));
-        }
-        let (mut budget, mut skips_rest) = (ReplyBudget::new(state.reply_bytes_max()), false);
-        let cut_at = self.limit_of_reads().map_or(usize::MAX, |bytes| bytes.get() as usize);
-        while let Ok(Some(command)) = reader.next_command_inlined() {
-            if RequestId::read(command.spec, command.args).is_some() {
-                continue;
-            }
-            let key_hash = keys.next().flatten().inspect(|key| state.keyspace.note_located(*key)).map(|(_, hash)| hash);
-            out.set_version(command.options.version);
-            seed = random::finalize(seed.wrapping_add(1));
-            match command.spec.handler.data() {
-                Some(_) if skips_rest => {}
-                Some(handler) => {
-                    let (spec, mark) = (command.spec, out.len());
-                    budget.begin(command.continues);
-                    let bytes = reply_max.saturating_sub(mark).min(budget.bytes_for(spec, handler.1));
-                    let room = cut_at.saturating_sub(mark);
-                    let limit = match room < bytes || reply_max < REPLY_BYTES_MAX {
-                        true => ReplyLimit::Abandon(bytes.min(room)),
-                        false => ReplyLimit::Fail(bytes),
-                    };
-                    let invocation =
-                        now.invocation(Caller::Batch { is_full: self.is_full }, self.client, command.options, seed);
-                    let data = DataCommand { spec, handler, args: command.args, key_hash };
-                    let execution = state.execute(data, invocation, limit, Some(timing), &mut out);
-                    let is_cut = execution.outcome.cut && room < bytes;
-                    if !is_cut {
-                        ran += execution.outcome;
-                        replies.note(replies.len(), spec, execution.outcome, execution.slow_us);
-                    }
-                    if execution.is_abandoned && !is_cut {
-                        return None;
-                    }
-                    skips_rest = execution.outcome.rolled_back || is_cut;
-                    budget.spend(out.len() - mark);
-                    now.pass(command.args.len());
-                }
-                None => out.error("ERR this command does not work on data"),
-            }
-            replies.ends.push(out.len() as u32);
-        }
-        replies.bytes = out.take();
-        Some((replies, ran))
-    }
-
     /// Another node may send a limit with any commands, but only reads can be cut.
     #[inline]
-    fn limit_of_reads(&self) -> Option<NonZeroU32> {
+    pub(super) fn limit_of_reads(&self) -> Option<NonZeroU32> {
         if self.writes || self.scripts { None } else { self.reply_bytes_max }
     }
 
@@ -237,6 +161,9 @@ impl Router {
         if let Some(cost) = local_cost {
             return self.run_locally(partition, guard, batch, cost, now);
         }
+        if partition.availability.is_down() {
+            return Submission::refused(Refusal::NotLeader(None));
+        }
         let propose = if guard.may_apply_lazily(&batch.bytes) { Partition::propose_lazily } else { Partition::propose };
         drop(guard);
         let (done, outcome) = oneshot::channel();
@@ -261,11 +188,12 @@ impl Router {
     ) -> Option<Replies> {
         let (mut guard, work) = (partition.share(database)?, BatchWork { batch, watched: None });
         check_local(&mut guard, partition, &work, now.boot_ns).ok().filter(|cost| *cost <= OFFLOAD_COST)?;
-        let ran = batch.run(&mut guard, now, self.next_seed(), cost::REPLY_BYTES_MAX, &self.stats.timing);
-        if ran.is_none() {
+        let mut run = BatchRun::new(batch, &guard, now, self.next_seed());
+        if !run.advance(batch, &mut guard, Place::Core, &self.stats.timing) {
             guard.discard();
+            return None;
         }
-        ran.map(|(replies, _)| replies)
+        Some(run.end(&self.stats))
     }
 
     /// Runs a batch without a log entry.
@@ -277,15 +205,11 @@ impl Router {
         cost: Cost,
         now: ClockReading,
     ) -> Submission {
-        let seed = self.next_seed();
-        if cost <= OFFLOAD_COST {
-            let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
-            if let Some((replies, ran)) = batch.run(&mut guard, now, seed, reply_max, &self.stats.timing) {
-                ran.count_changes(&self.stats);
-                return Submission::Now(SubBatchOutcome::Applied(replies));
-            }
+        let mut run = BatchRun::new(batch, &guard, now, self.next_seed());
+        if cost <= OFFLOAD_COST && run.advance(batch, &mut guard, Place::Core, &self.stats.timing) {
+            return Submission::Now(SubBatchOutcome::Applied(run.end(&self.stats)));
         }
-        self.run_offloaded(partition, guard, batch, now, seed)
+        self.run_offloaded(partition, guard, batch, now, Box::new(run))
     }
 
     /// [`Router::run_here`], which waits for offloaded work to end, for locks, and for the outcome.
@@ -363,7 +287,7 @@ impl Router {
         guard: PartitionGuard<'_>,
         batch: &EncodedBatch,
         now: ClockReading,
-        seed: u64,
+        mut run: Box<BatchRun>,
     ) -> Submission {
         let (batch, stats) = (batch.clone(), Arc::clone(&self.stats));
         let (done, outcome) = oneshot::channel();
@@ -376,11 +300,9 @@ impl Router {
         }
         let work = partition.begin_offload(guard);
         partition.offload(move || {
-            let ran = work.run(|mut state| batch.run(&mut state, now, seed, REPLY_BYTES_MAX, &stats.timing));
+            work.run(|mut state| run.advance(&batch, &mut state, Place::OffloadThread, &stats.timing));
             drop(work);
-            let (replies, ran) = ran.unwrap_or_default();
-            ran.count_changes(&stats);
-            let _ = done.send(SubBatchOutcome::Applied(replies));
+            let _ = done.send(SubBatchOutcome::Applied(run.end(&stats)));
         });
         Submission::Later(outcome)
     }

@@ -1,7 +1,8 @@
 //! Delivers sub-batches to the replicas that can run them, here or at another node.
 
 pub(crate) mod admission;
-pub(crate) mod delivery;
+pub(crate) mod batch_run;
+mod delivery;
 pub(crate) mod follower_reads;
 pub(crate) mod key_map;
 pub(crate) mod keys_scan;

@@ -5,7 +5,6 @@
 use super::Router;
 use crate::batch::Failure;
 use larder_base::ids::NodeNo;
-use larder_base::topology::Owners;
 use larder_cluster::routing::routes::Routes;
 use larder_engine::client::PortKind;
 use larder_replication::partition::{Partition, Refusal, Role};
@@ -19,8 +18,8 @@ const CLIENT_PORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command on the cluster port waits until a leader is known.
 const CLUSTER_PORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a command looks for a leader right after another one failed to find it: an application must not hang while
-/// a majority is lost.
+/// How long a command looks for a leader right after another one failed to find it: an application must not hang on a
+/// leader that has a majority, and still refuses.
 const TIMEOUT_AFTER_FAILED_SEARCH: Duration = Duration::from_millis(100);
 
 /// How long a command waits for the locks of distributed transactions.
@@ -118,7 +117,7 @@ impl LeaderSearch {
     #[inline]
     pub fn restart(&mut self, now_ns: u64) {
         let timeout = match self.port {
-            _ if self.partition.leader_search_failed_lately(now_ns) => TIMEOUT_AFTER_FAILED_SEARCH,
+            _ if self.partition.availability.has_search_failed(now_ns) => TIMEOUT_AFTER_FAILED_SEARCH,
             PortKind::Client | PortKind::Sentinel => CLIENT_PORT_TIMEOUT,
             PortKind::Cluster => CLUSTER_PORT_TIMEOUT,
         };
@@ -154,7 +153,7 @@ impl LeaderSearch {
             NextStep::Fail(failure) => return Err(failure),
             NextStep::Resend(hint) | NextStep::Pause(hint) => hint,
         };
-        if self.is_keyed && self.partition.extent().is_in_transit() {
+        if self.is_keyed && !self.partition.availability.is_down() && self.partition.extent().is_in_transit() {
             router.complete_merge_or_split().await;
         }
         if let NextStep::Pause(hint) = step {
@@ -167,24 +166,19 @@ impl LeaderSearch {
         Ok(())
     }
 
-    /// Waits before a retry, longer each time. Fails if the deadline has passed.
+    /// Waits before a retry, longer each time. Fails if the deadline has passed, or the partition is down. Even then
+    /// there is one short pause, so that no caller's loop spins.
     async fn pause(&self, router: &Router) -> Result<(), Failure> {
-        let now_ns = router.now().boot_ns;
+        let (now_ns, availability) = (router.now().boot_ns, &self.partition.availability);
+        if availability.is_down() && self.retries > 0 {
+            return Err(Failure::Down);
+        }
         if self.retries < RETRIES_MIN || !self.is_brief && now_ns < self.deadline_ns {
             (router.env.sleep)((BACKOFF_MIN * (1 << self.retries.min(RETRIES_MIN))).min(BACKOFF_MAX)).await;
             return Ok(());
         }
         if !self.is_brief {
-            self.partition.note_leader_search_failed(now_ns);
-            // A client that goes from key to key must not wait again for each partition of the same dead nodes.
-            let topology = router.routes.topology();
-            let all = router.routes.partitions().iter().zip(&topology.owners);
-            let is_lost = |owners: &Owners| {
-                2 * owners.replicas.iter().filter(|no| topology.node(**no).is_some_and(|node| node.connected)).count()
-                    <= owners.replicas.len()
-            };
-            all.filter(|(partition, owners)| is_lost(owners) || !partition.has_node_lease(now_ns))
-                .for_each(|(partition, _)| partition.note_leader_search_failed(now_ns));
+            availability.note_search_failed(now_ns);
         }
         Err(Failure::Down)
     }

@@ -73,6 +73,8 @@ pub struct Context<'a> {
     /// How many changes the command counts as, where its reply does not show that
     /// ([`change_count`](super::change_count)).
     pub changes: Option<u64>,
+    /// What a script has cost, which no estimate tells beforehand.
+    pub spent: super::cost::Cost,
 }
 
 impl<'a> Context<'a> {
@@ -107,6 +109,7 @@ impl<'a> Context<'a> {
             hits: 0,
             misses: 0,
             changes: None,
+            spent: 0,
         }
     }
 }

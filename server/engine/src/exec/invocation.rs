@@ -23,10 +23,7 @@ pub struct DataCommand<'a> {
 /// The path on which a command reaches the partition.
 pub enum Caller<'a> {
     /// A connection of this node, directly from its input.
-    Connection {
-        /// Whether a script that turns out to be slow may be abandoned.
-        may_restart_offloaded: bool,
-    },
+    Connection,
     /// An encoded batch that needs no log entry, or the attempt of a blocked command.
     Batch {
         /// Whether this node's memory is full, so that scripts must not store more.
@@ -58,6 +55,8 @@ pub struct Invocation<'a> {
     pub tick: Tick,
     /// Seed for random choices.
     pub seed: u64,
+    /// Whether the caller can repeat the command on an offload thread, so that a slow script is rolled back.
+    pub may_restart_offloaded: bool,
 }
 
 /// The maximum length of a reply in bytes, and what becomes of a command whose reply is longer.

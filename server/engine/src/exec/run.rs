@@ -49,6 +49,8 @@ pub struct RunOutcome {
     pub misses: u64,
     /// Keys and elements that were stored or removed.
     pub changes: u64,
+    /// What scripts have cost.
+    pub spent: super::cost::Cost,
 }
 
 impl AddAssign for RunOutcome {
@@ -57,6 +59,7 @@ impl AddAssign for RunOutcome {
         self.hits += other.hits;
         self.misses += other.misses;
         self.changes += other.changes;
+        self.spent += other.spent;
     }
 }
 
@@ -87,6 +90,9 @@ pub trait Interceptor {
 
     /// Whether the script must be aborted. It has cost `spent` so far.
     fn must_stop(&self, spent: super::cost::Cost) -> bool;
+
+    /// Whether the script runs on a thread that serves connections.
+    fn is_on_core(&self) -> bool;
 
     fn waits(&self) -> &Arc<WaitClock>;
 
@@ -159,7 +165,8 @@ pub fn run_one(
     if let Some((hot_keys, begun, before)) = counting {
         hot_keys.count(spec, args, begun, out.total_len() - before);
     }
-    RunOutcome { failed, cut, again, rolled_back, aftermath, hits: context.hits, misses: context.misses, changes }
+    let Context { hits, misses, spent, .. } = context;
+    RunOutcome { failed, cut, again, rolled_back, aftermath, hits, misses, changes, spent }
 }
 
 #[cold]

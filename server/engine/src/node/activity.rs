@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 pub struct Workload {
     /// A node counts the keys of the partitions that it leads, so that each key is counted once.
     pub keys: Option<u64>,
+    /// The keys of all replicas on a node. Missing from the totals, and before version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_keys: Option<u64>,
     /// Memory in use, which includes all replicas.
     pub used_bytes: Option<u64>,
     /// Over the last three seconds.

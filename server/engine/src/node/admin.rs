@@ -21,6 +21,11 @@ pub trait ClusterAdmin {
     /// LARDER STATUS shows the progress. With `cancel`, the node stays after all, if it has not left yet.
     fn drain(&self, node: String, cancel: bool) -> BoxFuture<'static, Result<(), String>>;
 
+    /// Cordons a node, so that it hands its leaderships over and holds no read lease, or ends its cordon.
+    fn cordon(&self, _node: String, _cordoned: bool) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(ready(Err("ERR this node has not joined a cluster yet".into())))
+    }
+
     /// Removes a dead node; with `force_quorum`, even if the metadata group has lost its majority.
     fn remove(&self, node: String, force_quorum: bool) -> BoxFuture<'static, Result<(), String>>;
 

@@ -46,13 +46,61 @@ pub struct ClusterStatus {
     pub load_reports: LoadReports,
     pub hot_spots: Vec<HotSpot>,
     pub mirrors: Vec<MirrorStatus>,
-    /// Partitions with a majority of dead or unreachable replicas, and the nodes of their replicas.
+    /// Partitions that have no majority, and the nodes of their replicas.
     pub stalled: BTreeMap<u16, Vec<u32>>,
+    /// The nodes that are judged slow, and those that are cordoned, by number.
+    pub slow: BTreeMap<u32, SlowNode>,
+    pub cordoned: Vec<u32>,
+    /// The setting `replicas`; 0 if it is not known.
+    pub replicas: u8,
     pub settings: SettingsStatus,
     /// Possible losses of writes that no operator has acknowledged.
     pub losses: u64,
     /// `None` with a write-ahead log, and while a node does not report its checkpoint.
     pub recovery_point: Option<RecoveryPoint>,
+}
+
+/// The verdict on a node that keeps answering later than the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowNode {
+    pub cause: SlowCause,
+    /// How late its answers were.
+    pub delay_ms: u64,
+    /// The Unix time of the verdict.
+    pub since_ms: u64,
+    /// Whether it answers in time again, but not yet for long enough.
+    #[serde(rename = "recovering")]
+    pub is_recovering: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SlowCause {
+    Cpu,
+    Network,
+    Disk,
+}
+
+impl SlowCause {
+    pub const ALL: [(Self, &str); 3] = [(Self::Cpu, "cpu"), (Self::Network, "network"), (Self::Disk, "disk")];
+}
+
+impl std::fmt::Display for SlowNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (cause, remedy) = match self.cause {
+            SlowCause::Cpu => ("it waits for a CPU", "check its CPU limit, and what else runs on its machine"),
+            SlowCause::Network => ("its network is slow or loses packets", "check its link"),
+            SlowCause::Disk => ("its write-ahead log waits for the disk", "check that disk"),
+        };
+        match self.is_recovering {
+            true => write!(f, "it was slow ({cause}), and gets its leaderships and read leases back if it stays well"),
+            false => write!(
+                f,
+                "it is slow, since {cause}: its answers are {} ms late, so others lead and serve its reads; {remedy}",
+                self.delay_ms
+            ),
+        }
+    }
 }
 
 /// The state that a crash of all nodes would return to.

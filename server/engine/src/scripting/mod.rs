@@ -11,6 +11,7 @@
 //! apply the write commands that it called, so Lua need not be deterministic (decision 0028).
 
 pub mod busy;
+mod pace;
 pub mod propagation;
 pub mod runner;
 mod savepoint;

@@ -1,5 +1,6 @@
 //! Executes the commands that a script calls.
 
+use super::pace::Pace;
 use super::savepoint::Savepoint;
 use crate::Context;
 use crate::acl::denials::Origin;
@@ -8,7 +9,7 @@ use crate::bus::message::Message;
 use crate::client::address::Address;
 use crate::client::client_memory::ClientMemory;
 use crate::client::{Client, PortKind, monitors};
-use crate::exec::cost::{self, Cost, OFFLOAD_COST};
+use crate::exec::cost::{self, Cost};
 use crate::exec::encoded_batch::{CommandOptions, Confinement};
 use crate::exec::number;
 use crate::exec::run::{Interceptor, RunOutcome, run_one};
@@ -35,8 +36,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Estimated cost of the Lua code between two calls of [`Host::interrupted`].
-const LUA: Cost = 50_000;
+/// Estimated cost of a command that is about the node.
+const NODE_COMMAND: Cost = 50_000;
 /// The error that aborts a script so that it can be restarted on an offload thread.
 const AGAIN: &str = "AGAIN";
 /// A distributed script is registered as long-running once it has waited for this long.
@@ -65,6 +66,18 @@ pub struct Permits<'a> {
     pub any_slot: bool,
 }
 
+/// How a run has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    Done {
+        was_slow: bool,
+    },
+    /// It was rolled back, since it is tentative and has left its slot.
+    LeftSlot,
+    /// It was rolled back, and has to run on an offload thread.
+    MustRestart,
+}
+
 /// The host of a running script.
 pub struct Runner<'c, 'k> {
     context: &'c mut Context<'k>,
@@ -78,10 +91,9 @@ pub struct Runner<'c, 'k> {
     memory_before: usize,
     /// The length of its writes, if they are kept for other replicas or the write-ahead log.
     logged_bytes: usize,
-    /// Memory of the messages that it has recorded. If there are any, it must not be restarted.
+    /// Memory of the messages that it has recorded.
     published_bytes: usize,
-    /// Estimated cost so far. A clock would also work, but simulations must be deterministic.
-    spent: Cost,
+    pace: Pace<'k>,
     /// The running function and its command; `None` for a script.
     function: Option<(&'c str, Args<'c>)>,
     /// Set once the script is registered as long-running.
@@ -90,12 +102,13 @@ pub struct Runner<'c, 'k> {
     user: Option<Arc<User>>,
     /// Set in a distributed transaction.
     interceptor: Option<&'k dyn Interceptor>,
-    /// Set for a tentative script.
+    /// Set if the script may be rolled back: it is tentative, or may be restarted on an offload thread.
     savepoint: Option<Savepoint>,
+    is_tentative: bool,
     /// Whether a tentative script has left its slot. It is aborted, and its further calls fail.
     has_left: bool,
     /// Whether the script was aborted for a restart on an offload thread.
-    pub again: bool,
+    must_restart: bool,
     /// The first key of another slot that it has used.
     pub elsewhere: Option<Vec<u8>>,
 }
@@ -124,10 +137,14 @@ impl<'c, 'k> Runner<'c, 'k> {
             known.unwrap_or_else(|| Arc::new(User::new(Vec::new(), context.user)))
         });
         let is_tentative = context.confinement == Confinement::Tentative && !permits.any_slot;
+        let (interceptor, may_restart) = (context.interceptor.take(), context.may_restart_offloaded);
+        let is_on_core = interceptor.map_or(may_restart, Interceptor::is_on_core);
+        let boot_ns = scripts.host().map_or(larder_base::clock::boot_ns as fn() -> u64, |host| host.env.boot_ns);
         Self {
-            savepoint: is_tentative.then(|| Savepoint::new(context)),
+            savepoint: (is_tentative || may_restart).then(|| Savepoint::new(context)),
+            is_tentative,
             has_left: false,
-            interceptor: context.interceptor.take(),
+            interceptor,
             context,
             scripts,
             permits,
@@ -137,27 +154,39 @@ impl<'c, 'k> Runner<'c, 'k> {
             memory_before: 0,
             logged_bytes: 0,
             published_bytes: 0,
-            spent: 0,
+            pace: Pace::begin(is_on_core, boot_ns, interceptor.map(Interceptor::waits)),
             function,
             run: None,
             user,
-            again: false,
+            must_restart: false,
             elsewhere: None,
         }
     }
 
-    pub fn spent(&self) -> Cost {
-        self.spent
-    }
-
-    /// Ends the script. Returns true if it was rolled back, because it is tentative and has left its slot.
-    pub fn end(mut self) -> bool {
+    /// Ends the script, and keeps or undoes its changes.
+    pub fn end(mut self) -> Ending {
         match self.savepoint.take() {
-            Some(savepoint) if self.has_left => savepoint.rollback(self.context),
+            Some(savepoint) if self.has_left || self.must_restart => savepoint.rollback(self.context),
             Some(savepoint) => savepoint.release(self.context),
             None => {}
         }
-        self.has_left
+        self.context.spent = self.pace.running_ns().max(self.pace.spent);
+        match () {
+            () if self.must_restart => Ending::MustRestart,
+            () if self.has_left => Ending::LeftSlot,
+            // On a core, the time of one run says little: the thread may have been preempted.
+            () => {
+                Ending::Done { was_slow: self.pace.is_expensive() || !self.pace.is_on_core && self.pace.is_overdue() }
+            }
+        }
+    }
+
+    /// Aborts a script on a core, so that it runs again on an offload thread.
+    fn restart(&mut self) {
+        match self.interceptor {
+            Some(interceptor) => _ = interceptor.must_stop(Cost::MAX),
+            None => self.must_restart = !self.has_left,
+        }
     }
 
     /// Registers the script as long-running, and returns whether it was killed.
@@ -204,7 +233,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         let Some(own) = keyspace.ownership() else { return is_in_slot() };
         let locks = keyspace.transactions();
         (own.owns(key) && !(locks.has_locks() && locks.is_locked(key, None)) || planted(Bug::ScriptIgnoresKeyMap))
-            && (self.savepoint.is_some() && own.map.holds_groups(own.partition) || is_in_slot())
+            && (self.is_tentative && own.map.holds_groups(own.partition) || is_in_slot())
     }
 
     /// Checks that a command stays within the script's reach, unless the partition holds all keys.
@@ -238,7 +267,7 @@ impl<'c, 'k> Runner<'c, 'k> {
                         || entry.spec.name == "info" && counts_keys(args)
                 }
             };
-        self.has_left |= leaves && self.savepoint.is_some();
+        self.has_left |= leaves && self.is_tentative;
         if leaves || self.has_left { Err(NON_LOCAL) } else { Ok(()) }
     }
 
@@ -270,6 +299,17 @@ impl<'c, 'k> Runner<'c, 'k> {
     fn data(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
         let Some(run) = crate::internal::in_script(entry.spec, self.context.level).handler.data() else { return false };
         let context = &mut *self.context;
+        context.keyspace.select(self.database);
+        self.pace.spend(match cost::depends_on_keys(entry.spec) {
+            true => cost::of(entry.spec, args, &context.keyspace),
+            false => cost::COMMAND,
+        });
+        // A savepoint cannot undo a command on a whole database.
+        if context.may_restart_offloaded && (self.pace.is_expensive() || run.1 && entry.is_everywhere()) {
+            self.must_restart = true;
+            reply.error(AGAIN);
+            return true;
+        }
         let seed = match &context.effects {
             Some(effects) if run.1 => effects.seed(),
             _ => crate::exec::effects::seed_of(context.seed, self.calls),
@@ -279,11 +319,6 @@ impl<'c, 'k> Runner<'c, 'k> {
             self.memory_before = context.keyspace.measure();
             self.savepoint.iter_mut().for_each(|savepoint| savepoint.prepare_write(context));
         }
-        context.keyspace.select(self.database);
-        self.spent = self.spent.saturating_add(match cost::depends_on_keys(entry.spec) {
-            true => cost::of(entry.spec, args, &context.keyspace),
-            false => cost::COMMAND,
-        });
         let options = CommandOptions {
             version: reply.version(),
             no_touch: context.touch.is_none(),
@@ -292,6 +327,11 @@ impl<'c, 'k> Runner<'c, 'k> {
             user: if entry.spec.needs_user() { context.user } else { UserNo::default() },
             ..CommandOptions::default()
         };
+        let reply_bytes_max = match context.may_restart_offloaded {
+            true => cost::REPLY_BYTES_MAX,
+            // A longer reply would not fit into the interpreter.
+            false => self.scripts.heap_bytes_max.load(Ordering::Relaxed),
+        };
         let inner = context.for_script_call(seed);
         let counted = self.scripts.count_call(entry.index);
         let ran = match self.interceptor {
@@ -299,10 +339,10 @@ impl<'c, 'k> Runner<'c, 'k> {
                 interceptor.run(crate::internal::in_script(entry.spec, inner.level), options, args, reply);
                 RunOutcome { failed: reply.as_slice().starts_with(b"-"), ..RunOutcome::default() }
             }
-            // A longer reply would not fit into the interpreter.
-            None => run_one(entry.spec, run, inner, args, reply, self.scripts.heap_bytes_max.load(Ordering::Relaxed)),
+            None => run_one(entry.spec, run, inner, args, reply, reply_bytes_max),
         };
         if ran.cut {
+            self.must_restart |= context.may_restart_offloaded;
             reply.truncate(0);
             reply.error("ERR the reply is longer than the memory that a script may have");
         } else if ran.failed && self.wrote && reply.as_slice().starts_with(b"-OOM ") {
@@ -383,7 +423,7 @@ impl<'c, 'k> Runner<'c, 'k> {
             stats.keyspace.databases = self.context.keyspace.stats(self.context.now).into_iter().collect();
         }
         session.in_script = Some(Box::new(stats));
-        self.spent = self.spent.saturating_add(LUA);
+        self.pace.spend(NODE_COMMAND);
         let mark = reply.len();
         match run(&mut ConnectionContext { session: &mut session, node: &node }, args, reply) {
             Ok(Flow::Done) => true,
@@ -417,6 +457,7 @@ impl Host for Runner<'_, '_> {
             return reply.error(KILLED);
         }
         match self.admit(args) {
+            _ if self.must_restart => reply.error(AGAIN),
             Ok(entry) => {
                 if let Err(text) = self.permit(entry, args) {
                     return reply.error_bytes(&text);
@@ -452,16 +493,23 @@ impl Host for Runner<'_, '_> {
         if self.has_left {
             return Some(NON_LOCAL);
         }
-        if self.interceptor.is_some_and(|interceptor| interceptor.must_stop(self.spent)) {
+        self.pace.note_check();
+        let is_too_long = self.interceptor.is_none() && self.pace.is_expensive();
+        if self.pace.is_on_core && (is_too_long || self.pace.is_overdue()) {
+            self.restart();
+        }
+        if self.must_restart || self.interceptor.is_some_and(|interceptor| interceptor.must_stop(self.pace.spent)) {
             return Some(AGAIN);
         }
-        if self.is_killed() {
-            return Some(KILLED);
-        }
-        self.spent = self.spent.saturating_add(LUA);
-        self.again |=
-            self.context.may_restart_offloaded && !self.wrote && self.published_bytes == 0 && self.spent > OFFLOAD_COST;
-        self.again.then_some(AGAIN)
+        (!self.pace.is_on_core && self.is_killed()).then_some(KILLED)
+    }
+
+    fn is_brief(&self) -> bool {
+        self.pace.is_on_core
+    }
+
+    fn note_outgrown(&mut self) {
+        self.restart();
     }
 }
 

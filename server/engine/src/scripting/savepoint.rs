@@ -1,4 +1,4 @@
-//! The savepoint of a tentative script: all that has to be undone if the script leaves its slot.
+//! The savepoint of a script: all that has to be undone if it leaves its slot, or is moved to an offload thread.
 
 use crate::Context;
 use larder_base::planted::{Bug, planted};

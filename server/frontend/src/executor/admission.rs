@@ -2,7 +2,7 @@
 //!
 //! 1. The command is known ([`ClientExecutor::refuse_unknown`]).
 //! 2. It passes the [`gates`].
-//! 3. No script is busy.
+//! 3. No script is busy, and it is no write behind one that has met an outage.
 //! 4. CLIENT PAUSE does not hold it back.
 //! 5. After MULTI, it can be queued ([`ClientExecutor::admit_to_queue`]).
 //! 6. On the cluster port, this node serves its slot ([`Runner::moved`]). That is checked last, with the role
@@ -83,6 +83,9 @@ impl ClientExecutor {
                 Some((_, false)) => {}
             }
         }
+        if admitted.is_ok() && self.follows_failed_write(entry, args) {
+            admitted = Err(Rejection::BehindFailedWrite);
+        }
         if let Err(rejection) = admitted {
             self.reject(entry, rejection, args, out);
             return Some(Next::Done);
@@ -109,6 +112,11 @@ impl ClientExecutor {
             return Some(Next::Retry(Prerequisite::EndOfPause { writes: self.writes(candidate.entry, args) }));
         }
         None
+    }
+
+    #[inline]
+    pub(super) fn follows_failed_write(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
+        self.has_failed_write && self.writes(entry, args) && !planted(Bug::WriteFollowsFailure)
     }
 
     /// Whether a write, or a transaction that begins, may cause notifications whose stream is in another partition.

@@ -15,7 +15,7 @@ use larder_dispatch::cache::invalidation::StepFailure;
 use larder_dispatch::cache::lookup::{Answer, Request};
 use larder_dispatch::cache::{CacheSteps, Sender};
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::replies::is_busy_reply;
+use larder_dispatch::replies::{is_busy_reply, is_outage_reply};
 use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::flow::Flow;
@@ -32,6 +32,11 @@ impl ClientExecutor {
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
         let routed_by = Arc::clone(&self.runner.cached.map);
         self.flush(out).await;
+        if self.follows_failed_write(candidate.entry, candidate.args) {
+            let mark = out.len();
+            self.reject(candidate.entry, Rejection::BehindFailedWrite, candidate.args, out);
+            return self.end_command(mark, out);
+        }
         self.runner.cached.map = Arc::clone(&routed_by);
         let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.runner.dispatcher));
         self.runner.window.give_way_to_pause(&self.runner.dispatcher.node.clients().pause, writer.is_some());
@@ -90,6 +95,7 @@ impl ClientExecutor {
                 self.runner.fail(candidate.entry, &rejection, candidate.args, out);
             }
         }
+        self.has_failed_write |= writer.is_some() && is_outage_reply(&out.as_slice()[mark..]);
         if self.parked.is_none() {
             self.end_command(if tidied { out.len() } else { mark }, out);
         }

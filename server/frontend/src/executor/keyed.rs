@@ -12,7 +12,7 @@ use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_engine::client::monitors;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::invocation::{Caller, DataCommand};
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation};
 use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
@@ -222,7 +222,8 @@ impl ClientExecutor {
             let timing = &self.runner.dispatcher.stats.timing;
             let timing = (!is_estimated || cost > UNTIMED_COST || timing.times_all()).then_some(timing);
             let (mark, total, seed) = (out.len(), out.total_len(), self.runner.rng.next_u64());
-            let invocation = self.runner.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
+            let invocation =
+                Invocation { may_restart_offloaded: true, ..self.runner.invocation(Caller::Connection, options, seed) };
             let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
             if execution.is_abandoned && Mode::IS_SHARED {
@@ -241,7 +242,8 @@ impl ClientExecutor {
             arguments_left = arguments_left.saturating_sub(args.len());
             if !entry.has(Flags::FAST) || !self.stays_in(id, rest) {
                 drop(guard);
-                if !self.take_repeated(command, rest, out) {
+                self.spent += cost + execution.outcome.spent;
+                if self.spent > OFFLOAD_COST || !self.take_repeated(command, rest, out) {
                     return Some(self.answered(calls));
                 }
                 self.runner.meter.begin(entry);

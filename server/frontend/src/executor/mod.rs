@@ -80,9 +80,15 @@ pub struct ClientExecutor {
     retry: RetryState,
     outstanding: Outstanding,
     last: Option<&'static CommandEntry>,
+    /// The cost of the batch's commands that have run on this core, as far as it is known.
+    spent: cost::Cost,
     closing: bool,
     /// See [`ClientExecutor::streamed`].
     is_streamed: bool,
+    /// Whether a write of the pipeline has met an outage, so that the writes behind it are refused.
+    has_failed_write: bool,
+    /// Whether the next batch belongs to the same pipeline.
+    continues_pipeline: bool,
 }
 
 /// Results of the steps taken before retrying a command, by its position in the batch.
@@ -138,8 +144,11 @@ impl ClientExecutor {
             retry: RetryState::default(),
             outstanding: Outstanding::default(),
             last: None,
+            spent: 0,
             closing: false,
             is_streamed: false,
+            has_failed_write: false,
+            continues_pipeline: false,
         }
     }
 
@@ -187,6 +196,21 @@ impl ClientExecutor {
         self.parked.is_some()
     }
 
+    /// Whether a write of the present pipeline got CLUSTERDOWN or UNCERTAIN.
+    pub fn has_failed_write(&self) -> bool {
+        self.has_failed_write
+    }
+
+    /// Lets the next batch continue the pipeline. Otherwise each batch begins one.
+    pub fn continue_pipeline(&mut self) {
+        self.continues_pipeline = true;
+    }
+
+    /// The boot time at which the last batch began, or ended its last wait.
+    pub fn last_boot_ns(&self) -> u64 {
+        self.runner.cached.now.boot_ns
+    }
+
     /// Whether to close the connection once the output is sent.
     pub fn is_closing(&self) -> bool {
         self.closing
@@ -195,12 +219,16 @@ impl ClientExecutor {
     /// Runs the commands of `batch` from position `from` on and appends their replies to `out`, in order.
     ///
     /// Returns the position to continue from. That is before the end of the batch if the output has grown long, the
-    /// connection closes, or a command has to wait; in that last case [`ClientExecutor::finish_wait`] is next.
+    /// commands have taken long, the connection closes, or a command has to wait; in that last case
+    /// [`ClientExecutor::finish_wait`] is next.
     ///
     /// Call it right after the bytes of the batch were read: the leases for its reads are checked against the clock as
     /// read here.
     pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
         self.begin_batch(input.len());
+        if self.has_failed_write && from == 0 {
+            self.has_failed_write = std::mem::take(&mut self.continues_pipeline);
+        }
         self.runner.window.priority = match batch.len() {
             _ if self.runner.session.client.memory.reads_slowly.load(Ordering::Relaxed) => Priority::SlowReader,
             1 => Priority::SingleCommand,
@@ -210,6 +238,7 @@ impl ClientExecutor {
         while rest.at < batch.len()
             && !self.closing
             && self.parked.is_none()
+            && self.spent <= cost::OFFLOAD_COST
             && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
         {
             self.prefetcher.prefetch_if_needed(&self.runner, &rest);
@@ -283,7 +312,7 @@ impl ClientExecutor {
             self.runner.dispatcher.placement.stores_notifications(self.runner.cached.now);
         let live = self.runner.dispatcher.node.settings().live();
         (self.runner.session.databases, self.runner.cached.pipeline_order) = (live.databases(), live.pipeline_order());
-        self.retry = RetryState::default();
+        (self.retry, self.spent) = (RetryState::default(), 0);
         let clients = self.runner.dispatcher.node.clients();
         self.runner.cached.scripts_run = clients.scripts.running.may_be_busy();
         self.runner.cached.read_bytes_max = if clients.replies.excess_bytes() == 0 {

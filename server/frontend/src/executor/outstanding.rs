@@ -111,7 +111,10 @@ impl ClientExecutor {
         for (sub_batch, pieces) in pieces.iter().enumerate() {
             if sub_batch == independent.len() {
                 let sharing = &mut self.outstanding.sharing;
-                delivered[sub_batch] = Box::pin(sharing.deliver(dispatcher, &shared[0], pieces)).await;
+                delivered[sub_batch] = match has_failed_write(&routed_batches, &delivered) {
+                    true => Delivery::Failed(Failure::Down),
+                    false => Box::pin(sharing.deliver(dispatcher, &shared[0], pieces)).await,
+                };
             }
             if !pieces.is_empty() && is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
@@ -119,6 +122,7 @@ impl ClientExecutor {
             }
         }
         drop(in_flight);
+        self.has_failed_write |= writes && has_failed_write(&routed_batches, &delivered);
         let mut cut = 0;
         for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(&delivered).enumerate() {
             self.log_delivered(sub_batch, routed, delivered, &placeholders);
@@ -228,6 +232,12 @@ impl ClientExecutor {
             self.runner.session.asking = false;
         }
     }
+}
+
+/// Whether a sub-batch with writes has met an outage. The outcomes of pieces follow those of the sub-batches.
+fn has_failed_write(routed_batches: &[RoutedBatch], delivered: &[Delivery]) -> bool {
+    let writes = |at: usize| routed_batches.get(at).is_none_or(|routed| routed.batch.writes);
+    delivered.iter().enumerate().any(|(at, delivery)| delivery.is_outage() && writes(at))
 }
 
 fn reply_bytes(delivered: &[Delivery]) -> usize {

@@ -33,7 +33,7 @@ struct Part {
 }
 
 /// Delivers the pieces of a refused sub-batch, and points its reply placeholders at their outcomes. A transaction takes
-/// a round of its own; other pieces share one as far as their order allows.
+/// a round of its own; other pieces share one as far as their order allows. After an outage, the later rounds fail.
 pub(super) async fn deliver_pieces(
     dispatcher: &Dispatcher,
     (sub_batch, routed): (usize, &RoutedBatch),
@@ -42,7 +42,7 @@ pub(super) async fn deliver_pieces(
     delivered: &mut Vec<Delivery>,
 ) {
     // For each piece: the position of its outcome, and that of its first reply there.
-    let mut places = Vec::with_capacity(pieces.len());
+    let (mut places, first) = (Vec::with_capacity(pieces.len()), delivered.len());
     let may_join = |next: &Piece| !next.is_ordered || planted(Bug::UnsharedWritesOvertake) && !next.whole;
     for round in pieces.chunk_by(|last, next| !last.whole && may_join(next)) {
         let mut parts: Vec<Part> = Vec::new();
@@ -56,7 +56,10 @@ pub(super) async fn deliver_pieces(
             part.bytes.extend_from_slice(&bytes_of(routed, pieces, at));
             part.count += pieces.get(at + 1).map_or(routed.batch.count as usize, |next| next.index) - index;
         }
-        delivered.extend(deliver_round(dispatcher, routed, parts, round[0].whole).await);
+        match delivered[first..].iter().any(Delivery::is_outage) {
+            true => delivered.extend(parts.iter().map(|_| Delivery::Failed(Failure::Down))),
+            false => delivered.extend(deliver_round(dispatcher, routed, parts, round[0].whole).await),
+        }
     }
     for placeholder in placeholders.iter_mut().filter(|placeholder| placeholder.sub_batch == sub_batch) {
         let at = pieces.partition_point(|piece| piece.index <= placeholder.index) - 1;

@@ -1,10 +1,10 @@
 //! Listeners, and the checks that a new connection has to pass.
 
 use super::certificates::Certificates;
-use super::server::ServerState;
+use super::server::{CLOSING, ServerState};
 use super::socket::Socket;
 use super::tls_detection::TlsDetector;
-use super::{entry_rules, operators, proxy_protocol};
+use super::{entry_rules, operators, proxy_protocol, time_slices};
 use larder_engine::client::PortKind;
 use larder_engine::client::address::Address;
 use larder_telemetry::WarningLimiter;
@@ -22,6 +22,8 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 pub const BACKLOG: i32 = 16_384;
 /// Connections accepted before yielding to established clients.
 const AT_ONCE: u64 = 32;
+/// While more clients than this wait for their turn on the core, so do new connections.
+const WAITING_MAX: usize = 512;
 /// Pause after accept has failed, as when there are no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Unanswered keepalive probes after which a client counts as gone, as in Redis. The system's own default is 9.
@@ -174,6 +176,16 @@ pub fn listen(address: SocketAddr, kind: PortKind) -> io::Result<Listener> {
     Ok(Listener::new(bind(address)?, kind))
 }
 
+/// Lets established clients run, and closed connections end. Meanwhile new ones wait in the kernel's backlog, where
+/// they take no file descriptor.
+async fn give_way() {
+    tokio::task::yield_now().await;
+    drop(CLOSING.acquire().await);
+    if time_slices::waiting() > WAITING_MAX {
+        time_slices::turn().await;
+    }
+}
+
 /// Accepts until the task is dropped.
 pub(super) async fn accept(
     shared: Arc<ServerState>,
@@ -185,7 +197,7 @@ pub(super) async fn accept(
     static FAILED: WarningLimiter = WarningLimiter::new();
     for number in 1u64.. {
         if number.is_multiple_of(AT_ONCE) {
-            tokio::task::yield_now().await;
+            give_way().await;
         }
         match listener.accept().await {
             Ok((stream, peer)) => {

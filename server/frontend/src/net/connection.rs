@@ -7,7 +7,9 @@ use super::memcached::Memcached;
 use super::peer_probe;
 use super::reply_batching::yield_to_ready_tasks;
 use super::socket::Socket;
+use super::time_slices;
 use super::tls_detection::TlsDetector;
+use super::waiting_batch::WaitingBatch;
 use crate::executor::ClientExecutor;
 use bytes::{Buf, BytesMut};
 use larder_base::limits;
@@ -19,12 +21,9 @@ use larder_engine::client::{Activity, Client};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
-use std::future::{Future, poll_fn};
 use std::io;
-use std::ops::ControlFlow::{Break, Continue};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -67,6 +66,8 @@ pub(super) struct Connection {
     unauthenticated_permit: Option<UnauthenticatedInput>,
     /// TLS detection, until the first byte has arrived, on a port that also accepts TLS.
     tls_detection: Option<TlsDetector>,
+    /// The input that remains of a pipeline in which a write has failed.
+    failed_pipeline_bytes: usize,
     /// Whether the first bytes have yet to arrive.
     is_new: bool,
 }
@@ -109,6 +110,7 @@ impl Connection {
             connection_io,
             unauthenticated_permit: None,
             tls_detection,
+            failed_pipeline_bytes: 0,
             is_new: true,
         }
     }
@@ -387,12 +389,19 @@ impl Connection {
             self.connection_io.read_size.note_batch(consumed);
             let mut at = 0;
             while at < complete {
-                let (from, mut has_waited) = (at, false);
+                let from = at;
+                let Buffers { input, batch, output, .. } = &mut *buffers;
+                let mut waiting = WaitingBatch::new(input, consumed, batch);
+                waiting.take_turn(&mut self.connection_io, stream).await?;
                 at = {
-                    let Buffers { input, batch, output, .. } = &mut *buffers;
-                    let batch = pin!(self.executor.execute(&input[..consumed], batch, at, output));
-                    send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await?
+                    let work = pin!(self.executor.execute(&input[..consumed], batch, at, output));
+                    waiting.wait(work, &mut self.connection_io, stream).await?
                 };
+                let has_waited = waiting.has_waited;
+                time_slices::note_batch(self.executor.last_boot_ns());
+                if self.executor.has_failed_write() && at == complete {
+                    self.follow_failed_write(consumed, input.len() - consumed + stream.unread_bytes());
+                }
                 self.connection_io.credit = self.executor.take_credit();
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 self.connection_io.was_long =
@@ -437,6 +446,20 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    /// Ends a batch of `consumed` bytes in a pipeline in which a write has failed. The pipeline extends over the input
+    /// that had `arrived` when that write's batch ended.
+    #[cold]
+    fn follow_failed_write(&mut self, consumed: usize, arrived: usize) {
+        self.failed_pipeline_bytes = match self.failed_pipeline_bytes {
+            0 => arrived,
+            // Over TLS, the count includes the overhead of the records.
+            bytes => bytes.saturating_sub(consumed).min(arrived),
+        };
+        if self.failed_pipeline_bytes > 0 {
+            self.executor.continue_pipeline();
+        }
     }
 
     /// Waits until the parked command is answered, and sends the reply.
@@ -485,32 +508,6 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.node.clients().unregister(self.client.id);
-    }
-}
-
-/// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then. The batch
-/// goes on only once its own early replies are written.
-#[inline]
-pub(super) async fn send_while_pending(
-    mut batch: Pin<&mut impl Future<Output = usize>>,
-    connection_io: &mut ConnectionIo,
-    stream: &mut Socket,
-    has_waited: &mut bool,
-) -> Result<usize, End> {
-    loop {
-        let step = poll_fn(|context| {
-            if let Poll::Ready(at) = batch.as_mut().poll(context) {
-                return Poll::Ready(Break(at));
-            }
-            *has_waited = true;
-            // An error is ignored here, since the next write reports it again.
-            let _ = connection_io.poll_send(stream, context);
-            connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
-        });
-        match step.await {
-            Break(at) => return Ok(at),
-            Continue(early) => Box::pin(connection_io.write_early(stream, *early)).await?,
-        }
     }
 }
 

@@ -38,7 +38,8 @@ impl Cores {
     }
 
     fn start_one(number: usize) -> io::Result<Core> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime =
+            Builder::new_current_thread().enable_all().on_thread_unpark(super::time_slices::note_idle).build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         let (started, starting) = mpsc::channel();

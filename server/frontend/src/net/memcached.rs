@@ -1,9 +1,11 @@
 //! Connections of `memcached-port`. They differ from others only in how input becomes commands, and replies output.
 
 use super::buffers::{Buffers, KEPT_BYTES_MAX};
-use super::connection::{BATCHED_BYTES_MAX, Connection, End, send_while_pending};
+use super::connection::{BATCHED_BYTES_MAX, Connection, End};
 use super::reply_batching::yield_to_ready_tasks;
 use super::socket::Socket;
+use super::time_slices;
+use super::waiting_batch::WaitingBatch;
 use crate::executor::ClientExecutor;
 use bytes::Buf;
 use larder_base::clock;
@@ -135,10 +137,14 @@ impl Connection {
         loop {
             let (mut replies, mut has_waited) = (Buffers::take(), false);
             if at < buffers.batch.len() {
-                let input = &buffers.input[..decoded];
-                let batch = pin!(self.executor.execute(input, &buffers.batch, at, &mut replies.output));
-                at = send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await?;
+                let mut waiting = WaitingBatch::new(&buffers.input, decoded, &buffers.batch);
+                waiting.take_turn(&mut self.connection_io, stream).await?;
+                let work =
+                    pin!(self.executor.execute(&buffers.input[..decoded], &buffers.batch, at, &mut replies.output));
+                at = waiting.wait(work, &mut self.connection_io, stream).await?;
+                has_waited = waiting.has_waited;
             }
+            time_slices::note_batch(self.executor.last_boot_ns());
             if at == buffers.batch.len()
                 && let Some(exptime) = translator.take_flush()
             {

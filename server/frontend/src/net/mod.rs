@@ -29,8 +29,10 @@ mod reply_batching;
 mod server;
 mod socket;
 mod sweep;
+mod time_slices;
 mod tls;
 mod tls_detection;
+mod waiting_batch;
 
 pub use accept::{BACKLOG, Listener, bind, listen};
 pub use certificates::Certificates;

@@ -33,7 +33,7 @@ const STOP_PAUSE: Duration = Duration::from_millis(5);
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits how many connections close before other clients get a turn: a close takes as long as several commands.
-static CLOSING: Semaphore = Semaphore::const_new(32);
+pub(super) static CLOSING: Semaphore = Semaphore::const_new(32);
 
 /// Serves the client port, the cluster port, memcached's port and the Unix socket.
 ///

@@ -6,6 +6,7 @@
 
 use super::tls::{Tls, try_send};
 use bytes::BytesMut;
+use futures::FutureExt;
 use socket2::SockRef;
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -95,6 +96,20 @@ impl Socket {
             None => self.tcp.poll_read_ready(context),
             Some(tls) => tls.poll_read_ready(&self.tcp, context),
         }
+    }
+
+    /// The bytes that have arrived and were not read yet.
+    pub fn unread_bytes(&self) -> usize {
+        rustix::io::ioctl_fionread(&self.tcp).map_or(0, |bytes| bytes as usize)
+    }
+
+    /// Whether the client has closed the connection, and all that it has sent before was read.
+    pub fn has_ended(&self) -> bool {
+        /// The record that ends TLS is at most this long, and one with a command is longer.
+        const CLOSE_NOTIFY_BYTES: usize = 31;
+        let ready = self.tcp.ready(tokio::io::Interest::READABLE).now_or_never();
+        ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
+            && self.unread_bytes() <= if self.tls.is_some() { CLOSE_NOTIFY_BYTES } else { 0 }
     }
 
     /// Waits for the first byte or EOF.

@@ -451,7 +451,7 @@ impl Progress {
     fn execute(
         &mut self,
         state: &mut PartitionState,
-        pass: &Pass<'_>,
+        pass: &mut Pass<'_>,
         command: &BatchCommand<'_>,
         handler: Run,
         key_hash: Option<u64>,
@@ -469,7 +469,8 @@ impl Progress {
         let limit = if may_cut { ReplyLimit::Abandon(room) } else { limit };
         let caller = Caller::LogEntry { replies: self.reply, is_full: self.is_full, effects: self.effects.as_mut() };
         let seed = seed_of(pass.mutations.seed, self.number);
-        let invocation = Invocation { caller, client, options, now: state.clock, tick, seed };
+        let may_restart_offloaded = spec.runs_scripts && pass.cost_max != Cost::MAX;
+        let invocation = Invocation { caller, client, options, now: state.clock, tick, seed, may_restart_offloaded };
         let command = DataCommand { spec, handler, args, key_hash };
         let execution = state.execute(command, invocation, limit, pass.timing, &mut self.out);
         if execution.is_abandoned {
@@ -477,6 +478,7 @@ impl Progress {
             return self.skips_rest;
         }
         self.budget.spend(self.out.len() - mark);
+        pass.spent = pass.spent.saturating_add(execution.outcome.spent);
         // Recorded effects include what a panic has left, so the other replicas will have just that.
         if let Some(aftermath) = execution.outcome.aftermath.filter(|_| handler.1 && self.effects.is_none()) {
             state.add_panic_mark(aftermath.mark(seed));

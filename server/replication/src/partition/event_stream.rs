@@ -45,7 +45,15 @@ pub(super) fn store_events(
         let (options, args) = (CommandOptions { database, ..options }, Args::new(&bytes, &ranges));
         let seed = effects.as_ref().map_or(0, |effects| effects.seed());
         let command = DataCommand { spec: xadd, handler, args, key_hash: None };
-        let invocation = Invocation { caller: Caller::EventStream, client: ClientId::NONE, options, now, tick, seed };
+        let invocation = Invocation {
+            caller: Caller::EventStream,
+            client: ClientId::NONE,
+            options,
+            now,
+            tick,
+            seed,
+            may_restart_offloaded: false,
+        };
         // If another type is stored at the stream's key, this fails, and changes nothing.
         state.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut ReplyBuffer::default());
         if let Some(effects) = &mut effects {

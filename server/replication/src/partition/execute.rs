@@ -28,7 +28,7 @@ impl PartitionState {
         timing: Option<&Timing>,
         out: &mut ReplyBuffer,
     ) -> Execution {
-        let is_connection = matches!(invocation.caller, Caller::Connection { .. });
+        let is_connection = matches!(invocation.caller, Caller::Connection);
         debug_assert!(
             !(is_connection && self.role == Role::Leader && self.has_uncommitted()) || self.panic_mark().is_some(),
             "a leader serves uncommitted effects outside the log"
@@ -69,14 +69,14 @@ impl PartitionState {
 
     #[inline(always)]
     fn context_for<'a>(&'a mut self, invocation: Invocation<'a>) -> Context<'a> {
-        let Invocation { caller, client, options, now, tick, seed } = invocation;
+        let Invocation { caller, client, options, now, tick, seed, may_restart_offloaded } = invocation;
         let mut context = match caller {
             Caller::LogEntry { .. } => self.context_at(now, tick, options, seed),
             _ => self.context(now, tick, options, seed),
         };
-        context.client = client;
+        (context.client, context.may_restart_offloaded) = (client, may_restart_offloaded);
         match caller {
-            Caller::Connection { may_restart_offloaded } => context.may_restart_offloaded = may_restart_offloaded,
+            Caller::Connection => {}
             Caller::Batch { is_full } => context.is_full |= is_full,
             Caller::LogEntry { replies, is_full, effects } => {
                 context.effects = effects;
@@ -133,7 +133,7 @@ mod tests {
     use larder_base::ids::ClientId;
     use larder_engine::exec::encoded_batch::BatchReader;
 
-    const CONNECTION: Caller<'static> = Caller::Connection { may_restart_offloaded: false };
+    const CONNECTION: Caller<'static> = Caller::Connection;
 
     fn run(state: &mut PartitionState, words: &[&str], caller: Caller<'_>, limit: ReplyLimit) -> (Execution, Vec<u8>) {
         let encoded = encode(words);
@@ -141,8 +141,15 @@ mod tests {
         let read = reader.next_command().unwrap().unwrap();
         let handler = read.spec.handler.data().unwrap();
         let command = DataCommand { spec: read.spec, handler, args: read.args, key_hash: None };
-        let invocation =
-            Invocation { caller, client: ClientId::NONE, options: read.options, now: 5, tick: 50_000, seed: 1 };
+        let invocation = Invocation {
+            caller,
+            client: ClientId::NONE,
+            options: read.options,
+            now: 5,
+            tick: 50_000,
+            seed: 1,
+            may_restart_offloaded: false,
+        };
         let (timing, mut out) = (Timing::default(), ReplyBuffer::default());
         timing.set(0, 0);
         let execution = state.execute(command, invocation, limit, Some(&timing), &mut out);

@@ -1,5 +1,6 @@
 //! One partition on this node: its keyspace behind one lock, its role, its lease.
 
+use super::availability::Availability;
 use super::contention::{Contention, Crossings, LockUse};
 use super::entry::LogId;
 use super::event_stream;
@@ -38,8 +39,6 @@ use std::time::{Duration, Instant};
 
 /// See [`Partition::has_led_lately`]. A scan of the keys of all nodes may take this long.
 const RECENT_LEADERSHIP_NS: u64 = 60_000_000_000;
-/// After a failed search for the leader, further searches fail at once for this long.
-const FAILED_SEARCH_COUNTS_NS: u64 = 2_000_000_000;
 
 /// One partition on this node. Every node has one of these for every partition, with a replica of it or not.
 pub struct Partition {
@@ -61,8 +60,7 @@ pub struct Partition {
     pub(crate) replica_headroom: Box<ReplicaHeadroom>,
     /// The end of the last lease that this replica had; 0 if it had none.
     led_until_ns: AtomicU64,
-    /// Boot time of the last failed search for the leader; 0 if it has been found since.
-    leader_search_failed_ns: AtomicU64,
+    pub availability: Availability,
     /// Abandoned sub-batches, which this replica refuses while it leads.
     pub(crate) fences: Fences,
     /// Where commands are proposed, if there is a group.
@@ -204,7 +202,7 @@ impl Partition {
             applied_index: AtomicU64::new(0),
             read_hints: ReadHints::default(),
             led_until_ns: AtomicU64::new(0),
-            leader_search_failed_ns: AtomicU64::new(0),
+            availability: Availability::default(),
             fences: Fences::default(),
             proposals: RwLock::new(None),
             footprint: Box::default(),
@@ -506,24 +504,6 @@ impl Partition {
 
     pub fn set_rebuilding(&self, rebuilding: bool) {
         self.rebuilding.store(rebuilding, Ordering::Release);
-    }
-
-    /// Notes that a search for the leader failed at boot time `now_ns`.
-    pub fn note_leader_search_failed(&self, now_ns: u64) {
-        self.leader_search_failed_ns.store(now_ns, Ordering::Relaxed);
-    }
-
-    /// Whether a search for the leader failed too recently to try again.
-    pub fn leader_search_failed_lately(&self, now_ns: u64) -> bool {
-        let leader_search_failed_ns = self.leader_search_failed_ns.load(Ordering::Relaxed);
-        leader_search_failed_ns != 0 && now_ns.saturating_sub(leader_search_failed_ns) < FAILED_SEARCH_COUNTS_NS
-    }
-
-    /// Notes that the leader was found.
-    pub fn note_leader_found(&self) {
-        if self.leader_search_failed_ns.load(Ordering::Relaxed) != 0 {
-            self.leader_search_failed_ns.store(0, Ordering::Relaxed);
-        }
     }
 
     /// Whether the leader may serve reads locally at boot time `now_ns`. Read that time after the socket read that

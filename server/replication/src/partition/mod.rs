@@ -6,6 +6,7 @@
 
 mod applier;
 mod apply;
+mod availability;
 pub mod check;
 mod contention;
 pub mod entry;

@@ -211,7 +211,7 @@ impl LockedState for SharedGuard<'_> {
     fn execute(
         &mut self,
         command: DataCommand<'_>,
-        Invocation { caller, client, options, now, tick, seed }: Invocation<'_>,
+        Invocation { caller, client, options, now, tick, seed, .. }: Invocation<'_>,
         limit: ReplyLimit,
         timing: Option<&Timing>,
         out: &mut ReplyBuffer,
@@ -292,6 +292,7 @@ mod tests {
             now: ms_of(tick),
             tick,
             seed: mix(step),
+            may_restart_offloaded: false,
         };
         let mut out = ReplyBuffer::default();
         let execution = state.execute(command, invocation, ReplyLimit::on_core(false), None, &mut out);

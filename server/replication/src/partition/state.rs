@@ -229,6 +229,7 @@ impl PartitionState {
             hits: 0,
             misses: 0,
             changes: None,
+            spent: 0,
         }
     }
 

@@ -51,6 +51,8 @@ pub(super) struct LeaseHolders {
     newest: u64,
     /// The voters, none during a change, and when they were looked up.
     pub voters: (BTreeSet<ReplicaId>, u64),
+    /// The voters on slow nodes, on whose acknowledgements no commit should depend.
+    pub slow: BTreeSet<ReplicaId>,
 }
 
 impl LeaseHolders {
@@ -88,7 +90,8 @@ impl LeaseHolders {
     /// them anyway for their read leases.
     pub fn judge_spare(&mut self, id: ReplicaId, index: u64, now_ns: u64) -> bool {
         let voters = &self.voters.0;
-        let others = self.followers.iter().filter(|(other, _)| **other != id && voters.contains(other));
+        let counts = |other: &ReplicaId| *other != id && voters.contains(other) && !self.slow.contains(other);
+        let others = self.followers.iter().filter(|(other, _)| counts(other));
         let enough = others.filter(|(_, other)| other.acked >= index || now_ns < other.until_ns).count();
         let is_spare = enough >= voters.len() / 2 && voters.contains(&id);
         self.followers.get_mut(&id).is_some_and(|one| {
@@ -249,5 +252,7 @@ mod tests {
         assert_eq!([second, first].map(|from| answer(&mut holders, from, 3, 2)), [true, false]);
         holders.want_all(10);
         assert_eq!([9, 10].map(|later_ns| holders.judge_spare(second, 3, WANTED_NS + later_ns)), [false, true]);
+        holders.slow.insert(first);
+        assert!(!holders.judge_spare(second, 3, 2 * WANTED_NS), "the other follower is slow");
     }
 }

@@ -1,6 +1,7 @@
 //! The Raft groups of partitions: log, proposer, state machine, leases and snapshots.
 
 mod append_pipeline;
+mod avoided;
 pub mod codec;
 mod entry_builder;
 mod group;
@@ -26,6 +27,7 @@ mod throttle;
 pub mod types;
 mod watch;
 
+pub use avoided::AvoidedNodes;
 pub use group::recency::send_accesses;
 pub use group::{
     FollowerReads, Group, GroupHost, MembershipError, RejoinQuery, ReplicaProgress, ReplicaStatus, Start, Timing,

@@ -390,7 +390,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
         let (footprint, bytes_max) = (&self.partition.footprint, self.host.budget.catch_up_bytes_max(&self.partition));
         let bytes = footprint.catch_up_bytes.load(Ordering::Relaxed) + footprint.pre_image_bytes().min(bytes_max / 2);
         let has_grown = bytes > bytes_max / LOG_THROTTLE_DIVISOR;
-        match has_grown {
+        match has_grown && !self.host.avoided.is_slow(self.address.to.node) {
             // Leave headroom for the writes that arrive while the replica catches up.
             true => sending.limit((bytes_max / 8 * 7).saturating_sub(bytes), left),
             false => sending.release(),

@@ -98,6 +98,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
         wal: OnceLock::new(),
         full_disks: Default::default(),
         follower_reads: Default::default(),
+        avoided: Default::default(),
         diverged: Default::default(),
         env: Env::default(),
         roles_changed: Notify::new(),

@@ -27,6 +27,12 @@ pub(super) fn between(before: &MetadataState, now: &MetadataState) -> Vec<Observ
             seen.push(start(node, was.is_some()));
         }
         seen.extend(lifecycle(node, was.map_or(NodeState::Joining, |was| was.state), node.state));
+        if was.is_some_and(|was| was.cordoned != node.cordoned) {
+            let message = format!("{} was {}", name(node), if node.cordoned { "cordoned" } else { "uncordoned" });
+            seen.push(
+                Observation::new("cordon", format!("cordon/{}", node.no), node.cordoned, message).about(node.no.0),
+            );
+        }
         if was.is_some_and(|was| was.away != node.away) && !node.state.is_gone() {
             let text = match node.away {
                 true if now.has_forfeited(node.no) => "has lost its lease: its partitions restart empty on others",
@@ -156,6 +162,7 @@ mod tests {
             away: false,
             resuming: false,
             stopped: false,
+            cordoned: false,
             lease: Default::default(),
         };
         MetadataState {

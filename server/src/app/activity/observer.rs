@@ -144,7 +144,7 @@ pub(super) fn look_at_panics(node: &Node) {
     }
 }
 
-/// Records the start and the end of resyncs and of refused writes, also in the log.
+/// Records the start and the end of resyncs, refused writes, slowness and outages, also in the log.
 pub(super) fn look_at_troubles(node: &Node) {
     const BEGUN: &str = "begun";
     // A short resync begins and ends between two calls.
@@ -154,6 +154,8 @@ pub(super) fn look_at_troubles(node: &Node) {
     let troubles = [
         ("resync", resync, "has resynced its replicas"),
         ("memory", node.memory_trouble(), "no longer replies with OOM"),
+        ("slow", node.slowness_trouble(), "is no longer slow"),
+        ("majority", node.majority_trouble(), "reaches a majority for every partition again"),
     ];
     let (mut state, me) = (node.activity.0.lock(), node.cluster.no());
     for (kind, trouble, end) in troubles {

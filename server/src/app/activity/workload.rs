@@ -43,6 +43,7 @@ fn add_up(topology: &Topology, is_merged: bool, reports: &Reports, used: &BTreeM
         let report = reports.get(&node.no);
         let workload = Workload {
             keys: total_of_all(keys.iter().filter(|(leader, _)| *leader == Some(node.no)).map(|(_, keys)| keys)),
+            held_keys: report.map(|report| report.keys.values().sum()),
             used_bytes: report.map(|report| report.used_bytes).or(used.get(&node.no).copied()),
             commands_per_second: report.map(|report| report.commands_per_second),
             hit_ratio: report.and_then(|report| report.last_minute.hit_ratio()),
@@ -57,6 +58,7 @@ fn add_up(topology: &Topology, is_merged: bool, reports: &Reports, used: &BTreeM
     let sum = |figure: fn(&Workload) -> Option<u64>| total(all.nodes.values().filter_map(figure));
     all.totals = Workload {
         keys: total_of_all(keys.iter().map(|(_, keys)| keys)),
+        held_keys: None,
         used_bytes: sum(|node| node.used_bytes),
         commands_per_second: sum(|node| node.commands_per_second),
         hit_ratio: last_minute.hit_ratio(),
@@ -82,6 +84,7 @@ mod tests {
         let all = add_up(&topology(2, &[1, 2]), false, &reports.into(), &BTreeMap::new());
         assert_eq!((all.totals.keys, all.totals.used_bytes, all.totals.hit_ratio), (Some(12), Some(200), Some(0.9)));
         assert_eq!([1, 2].map(|no| all.nodes[&no].keys), [Some(5), Some(7)]);
+        assert_eq!([1, 2].map(|no| all.nodes[&no].held_keys), [Some(11); 2]);
     }
 
     #[test]

@@ -55,6 +55,11 @@ impl ClusterAdmin for Node {
         })
     }
 
+    fn cordon(&self, node: String, cordoned: bool) -> BoxFuture<'static, Result<(), String>> {
+        let (cluster, no) = (Arc::clone(&self.cluster), self.number_of(&node));
+        self.on_core(async move { cluster.cordon(no?, cordoned).await })
+    }
+
     fn remove(&self, node: String, force_quorum: bool) -> BoxFuture<'static, Result<(), String>> {
         let (cluster, no) = (Arc::clone(&self.cluster), self.number_of(&node));
         let (topology, access) = (self.topology(), Access::new(&self.settings, self.certificates.loaded.as_deref()));

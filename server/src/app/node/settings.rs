@@ -62,6 +62,8 @@ impl Node {
         rule.set(number(setting!("min-replicas-to-write")), number(setting!("min-replicas-max-lag")));
         let latency = std::time::Duration::from_millis(number(setting!("read-lease-max-latency")).into());
         self.cluster.follower_reads().set(self.settings.live().follower_reads(), latency);
+        let threshold = std::time::Duration::from_millis(number(setting!("slow-node-threshold")).into());
+        self.cluster.member().slowness.set_threshold(threshold);
     }
 
     /// Applies the thresholds of SLOWLOG, COMMANDLOG and LATENCY.

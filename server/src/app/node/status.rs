@@ -68,6 +68,20 @@ impl Node {
         })
     }
 
+    pub fn slowness_trouble(&self) -> Option<String> {
+        self.cluster.member().slowness.slow_nodes().get(&self.cluster.no()).map(ToString::to_string)
+    }
+
+    pub fn majority_trouble(&self) -> Option<String> {
+        let partitions = self.cluster.routes().partitions().iter();
+        let count = partitions.filter(|it| it.availability.is_down() && !it.is_loading()).count();
+        (count > 0).then(|| {
+            format!(
+                "it reaches no leader with a majority for {count} partitions, whose commands get CLUSTERDOWN at once"
+            )
+        })
+    }
+
     fn migration_trouble(&self) -> Option<String> {
         self.dispatcher()?.placement.migration_lacks_memory().then(|| {
             "its key migration has stalled, because a receiving node is full: raise maxmemory, delete keys, or drop a \
@@ -144,7 +158,8 @@ impl Node {
             let works = |replica: &&ReplicaId| is_reached(replica.node) && !state.is_dead(record, **replica);
             record.voters.iter().filter(works).count() <= record.voters.len() / 2
         };
-        let stalled = (0..).zip(&state.partitions).filter(|(_, record)| lacks_majority(record));
+        let is_down = |id| self.cluster.routes().is_down(PartitionId(id));
+        let stalled = (0..).zip(&state.partitions).filter(|(id, record)| lacks_majority(record) || is_down(*id));
         let stalled =
             stalled.map(|(id, record)| (id, record.replicas().map(|replica| replica.node.0).collect())).collect();
         let members = state.nodes.keys();
@@ -182,6 +197,9 @@ impl Node {
             loads,
             partition_bytes,
             stalled,
+            slow: self.cluster.member().slowness.slow_nodes().into_iter().map(|(no, slow)| (no.0, slow)).collect(),
+            cordoned: state.nodes.values().filter(|node| node.cordoned).map(|node| node.no.0).collect(),
+            replicas: state.cluster.as_ref().map_or(0, |cluster| cluster.settings.replicas),
             settings,
             losses: state.unacknowledged_losses(),
             recovery_point: recovery_point.filter(|_| self.cluster.replicas().wal().is_none()),

@@ -1,6 +1,6 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove`, `upgrade` and `acknowledge`: they call
-//! subcommands of LARDER and show progress. `events`, `check`, `import`, `export`, `backup`, `restore` and `follow` (in
-//! `postgres`) have files of their own.
+//! subcommands of LARDER and show progress. `events`, `check`, `cordon`, `import`, `export`, `backup`, `restore` and
+//! `follow` (in `postgres`) have files of their own.
 
 pub mod address;
 mod affinity;
@@ -8,6 +8,7 @@ mod backup;
 mod check;
 mod compare;
 mod comparison;
+mod cordon;
 mod events;
 mod export;
 mod follow;
@@ -68,6 +69,8 @@ pub fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "health" => health(&remote).await,
             "drain" if matches.get_flag("cancel") => cancel_drain(&mut remote, &node_of(matches)).await,
             "drain" => drain(&mut remote, &node_of(matches)).await,
+            "cordon" => cordon::begin(&mut remote, &node_of(matches)).await,
+            "uncordon" => cordon::end(&mut remote, &node_of(matches)).await,
             "plan" => plan(&mut remote, matches).await,
             "keys" => keys(&mut remote, matches.get_one::<String>("PLACE").map_or("", String::as_str)).await,
             "import" => import::run(&remote, matches).await,

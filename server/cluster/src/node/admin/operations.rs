@@ -1,4 +1,4 @@
-//! Operator commands: drain or remove a node, finish an upgrade, join two nodes into one cluster.
+//! Operator commands: drain, cordon or remove a node, finish an upgrade, join two nodes into one cluster.
 
 use crate::membership::join::until_state;
 use crate::membership::removal::{Removal, control, propose};
@@ -63,6 +63,21 @@ impl ClusterNode {
                 _ => Err(format!("ERR node {node} is not being drained")),
             }
         })
+    }
+
+    /// Cordons a node, or ends its cordon, and waits until this node shows that.
+    ///
+    /// # Errors
+    /// During an upgrade, or if the metadata group cannot commit.
+    pub async fn cordon(&self, no: NodeNo, cordoned: bool) -> Result<(), String> {
+        if self.state().level < FeatureLevel::AVOIDED_NODES {
+            return Err("ERR cordons need Larder 0.5 on all nodes, and then larder upgrade --finish".into());
+        }
+        self.propose(MetadataCommand::SetCordoned { no, cordoned }).await?;
+        let applied =
+            until_state(&self.metadata, |state| state.nodes.get(&no).is_none_or(|it| it.cordoned == cordoned));
+        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
+        Ok(())
     }
 
     /// Declares a node permanently dead. With `force_quorum` this works even if the metadata group has lost its

@@ -1,5 +1,5 @@
-//! LARDER: the command behind `larder status`, `events`, `top`, `check`, `plan`, `drain`, `keys`, `remove`,
-//! `upgrade` and `acknowledge`. Redis does not have it.
+//! LARDER: the command behind `larder status`, `events`, `top`, `check`, `plan`, `drain`, `cordon`, `keys`,
+//! `remove`, `upgrade` and `acknowledge`. Redis does not have it.
 
 mod advice;
 pub mod affinity;
@@ -51,6 +51,7 @@ pub static LARDER: CommandSpec = CommandSpec {
         &affinity::AFFINITY,
         &changes::CHANGES,
         &check::CHECK,
+        &CORDON,
         &DRAIN,
         &events::EVENTS,
         &HELP,
@@ -62,6 +63,7 @@ pub static LARDER: CommandSpec = CommandSpec {
         &SNAPSHOT,
         &STATUS,
         &top::TOP,
+        &UNCORDON,
         &UPGRADE,
     ]),
     ..LARDER_ROW
@@ -84,6 +86,23 @@ static DRAIN: CommandSpec = CommandSpec {
     summary: "Start to move all data off a node, which then leaves the cluster; CANCEL cancels the drain. The node is given by its number, id, unique prefix or HOST:PORT; STATUS shows the progress.",
     handler: Handler::Connection(&OnConnection(drain)),
     ..LARDER_ROW
+};
+
+static CORDON: CommandSpec = CommandSpec {
+    name: "cordon",
+    arity: Arity::Exactly(3),
+    since: "0.5.0",
+    usage: "node",
+    summary: "Have a node hand its leaderships over and hold no read lease, without moving data. It still leads where no other node can; STATUS shows the progress.",
+    handler: Handler::Connection(&OnConnection(|context, args, reply| cordon(context, args, reply, true))),
+    ..LARDER_ROW
+};
+
+static UNCORDON: CommandSpec = CommandSpec {
+    name: "uncordon",
+    summary: "End the cordon of a node, which gets its share of the leaderships back.",
+    handler: Handler::Connection(&OnConnection(|context, args, reply| cordon(context, args, reply, false))),
+    ..CORDON
 };
 
 static PLAN: CommandSpec = CommandSpec {
@@ -236,6 +255,15 @@ fn drain(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     };
     let work = context.node.drain(text(&args[2]).into_owned(), cancel);
     Ok(ok_or_error(reply.version(), work))
+}
+
+fn cordon(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    cordoned: bool,
+) -> Result<Flow, CommandError> {
+    Ok(ok_or_error(reply.version(), context.node.cordon(text(&args[2]).into_owned(), cordoned)))
 }
 
 fn remove(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {

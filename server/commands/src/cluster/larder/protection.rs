@@ -1,7 +1,7 @@
 //! What LARDER STATUS says about protected keys, and about evicted queues.
 
 use larder_base::topology::Topology;
-use larder_config::protection::{QUEUES, SETTING};
+use larder_config::protection::{QUEUES, SETTING, describe_mistake, likely_mistakes};
 use larder_engine::node::ClusterStatus;
 use larder_engine::node::plan::size;
 use larder_engine::node::protection::{BLESSED, EvictedQueues, ProtectedKeys, ProtectedSize};
@@ -20,6 +20,9 @@ pub struct ProtectionStatus {
     /// The limits of which protected keys take half or more, with that share in percent.
     pub crowded: BTreeMap<String, u64>,
     pub evicted_queues: EvictedQueues,
+    /// Warnings about patterns that probably protect less than was meant.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub likely_mistakes: Vec<String>,
 }
 
 impl ProtectionStatus {
@@ -27,11 +30,19 @@ impl ProtectionStatus {
     pub(super) fn take(topology: &Topology, cluster: &mut ClusterStatus, names_keys: bool) -> Self {
         let may_show = |rule: &str| names_keys || rule.starts_with('@') || rule == BLESSED;
         let shown = |rule: &str| if may_show(rule) { rule } else { HIDDEN }.to_owned();
+        let describe = |(word, intent): (&str, String)| match may_show(&intent) {
+            true => describe_mistake(word, &intent),
+            false => format!("a pattern of {SETTING} probably protects less than was meant: the log names it"),
+        };
+        let mistakes = cluster.settings.values.get(SETTING).into_iter().flat_map(|value| likely_mistakes(value));
+        let mut likely_mistakes = Vec::from_iter(mistakes.map(describe));
+        likely_mistakes.dedup();
         let configured = cluster.settings.disagreements.get_mut(SETTING).into_iter().flat_map(|it| it.values_mut());
         for value in configured.flatten().chain(cluster.settings.values.get_mut(SETTING)) {
             *value = value.split_whitespace().map(shown).collect::<Vec<_>>().join(" ");
         }
-        let (mut status, mut partitions) = (Self::default(), BTreeMap::<u16, ProtectedKeys>::new());
+        let mut status = Self { likely_mistakes, ..Self::default() };
+        let mut partitions = BTreeMap::<u16, ProtectedKeys>::new();
         for report in cluster.loads.values_mut().map(|load| std::mem::take(&mut load.report.protection)) {
             partitions.extend(report.protected);
             let EvictedQueues { keys, rule } = &mut status.evicted_queues;
@@ -86,7 +97,7 @@ impl ProtectionStatus {
             )
         });
         let EvictedQueues { keys, rule } = &self.evicted_queues;
-        crowded.chain((*keys > 0).then(|| {
+        self.likely_mistakes.iter().cloned().chain(crowded).chain((*keys > 0).then(|| {
             let rule = rule.as_ref().map_or(format!("their prefix or {QUEUES}"), |rule| format!("'{rule}'"));
             format!(
                 "lists, streams or jobs were evicted ({keys} in the last hour): if they belong to a queue, add {rule} \

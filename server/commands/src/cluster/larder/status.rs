@@ -14,7 +14,7 @@ use larder_engine::node::mirrors::MirrorStatus;
 use larder_engine::node::plan::{replicas as counted, size, when};
 use larder_engine::node::{
     ClusterStatus, DatabaseMemory, Load, Move, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
-    Workload, state_word,
+    SlowNode, Workload, state_word,
 };
 use larder_protocol::SLOTS;
 use larder_telemetry::{KeyName, SeveralSlotsReport};
@@ -65,6 +65,9 @@ pub struct Status {
     /// What the databases with a limit or a policy of their own use on the node that answers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub databases: Vec<DatabaseMemory>,
+    /// The setting `replicas`. 0 if it is not known, as before version 0.5.
+    #[serde(default)]
+    pub replicas: u8,
     /// The id of the node that answers.
     pub me: String,
     /// Whether the node that answers is ready.
@@ -176,6 +179,11 @@ pub struct NodeStatus {
     /// Whether it is unreachable, and partitions wait for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaited: bool,
+    /// Set while it is judged slow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow: Option<SlowNode>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cordoned: bool,
     /// Missing if it does not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<Load>,
@@ -249,6 +257,8 @@ impl Status {
             leads: topology.owners.iter().filter(|owners| owners.leader == Some(node.no)).count(),
             replicas: topology.owners.iter().filter(|owners| owners.replicas.contains(&node.no)).count(),
             awaited: !node.connected && cluster.stalled.values().any(|nodes| nodes.contains(&node.no.0)),
+            slow: cluster.slow.get(&node.no.0).copied().filter(|_| node.connected),
+            cordoned: cluster.cordoned.contains(&node.no.0),
             load: cluster.loads.get(&node.no.0).filter(|_| node.connected).cloned(),
             workload: None,
         });
@@ -264,6 +274,7 @@ impl Status {
             several_slots: None,
             transactions: None,
             databases: cluster.databases,
+            replicas: cluster.replicas,
             me: topology.node(topology.me).map(|node| node.name.to_string()).unwrap_or_default(),
             ready: cluster.unready.is_none(),
             reason: cluster.unready,
@@ -501,6 +512,29 @@ mod tests {
         // As `larder status` gets it.
         let status: Status = serde_json::from_str(&serde_json::to_string(&status).unwrap()).unwrap();
         assert_eq!(status.warnings(), ["node 127.0.0.1:6380 needs attention: its disk is full"]);
+    }
+
+    #[test]
+    fn a_trouble_of_several_nodes_is_named_once() {
+        let report = NodeReport { trouble: Some("the feed lags".into()), ..NodeReport::default() };
+        let loads = [1, 2, 3].map(|no| (no, Load { report: report.clone(), ..Load::default() })).into();
+        let cluster = ClusterStatus { loads, trouble: report.trouble, ..ClusterStatus::default() };
+        assert_eq!(
+            Status::new(&topology(3, &[1, 2]), cluster).warnings(),
+            ["this node needs attention: the feed lags (also at 127.0.0.1:6380, 127.0.0.1:6381)"]
+        );
+    }
+
+    #[test]
+    fn a_slow_node_is_a_warning_and_a_cordon_is_a_note() {
+        let cause = larder_engine::node::SlowCause::Disk;
+        let slow = [(2, SlowNode { cause, delay_ms: 40, since_ms: 0, is_recovering: false })].into();
+        let shown = |cluster| Status::new(&topology(3, &[1, 1]), cluster).to_string();
+        let text = shown(ClusterStatus { slow, ..ClusterStatus::default() });
+        assert!(text.starts_with("degraded") && text.contains(" slow ") && text.contains("40 ms late"), "{text}");
+        let text = shown(ClusterStatus { cordoned: vec![2], ..ClusterStatus::default() });
+        assert!(text.starts_with("healthy") && text.contains("`larder uncordon 2 --node"), "{text}");
+        assert!(shown(ClusterStatus { replicas: 2, ..ClusterStatus::default() }).contains("! replicas is 2"));
     }
 
     #[test]

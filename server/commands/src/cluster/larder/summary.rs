@@ -21,9 +21,14 @@ impl NodeStatus {
         matches!(self.state.as_str(), "down" | "left")
     }
 
-    /// Its state, or `unreachable` for a member that does not answer.
+    /// Its state, or what matters more: that it is `unreachable`, `slow` or `cordoned`.
     pub fn shown_state(&self) -> &str {
-        if self.connected || self.is_gone() { &self.state } else { "unreachable" }
+        match self.state.as_str() {
+            _ if !self.connected && !self.is_gone() => "unreachable",
+            "up" if self.slow.is_some() => "slow",
+            "up" if self.cordoned => "cordoned",
+            state => state,
+        }
     }
 }
 
@@ -43,7 +48,6 @@ impl Status {
         self.partitions.iter().all(|partition| partition.served)
             && self.nodes.iter().all(|node| node.connected || node.state == "left")
             && self.ready
-            && self.trouble.is_none()
             && self.troubles().is_empty()
     }
 
@@ -163,7 +167,7 @@ fn of(limit: Option<u64>) -> String {
 /// Keys, memory, commands a second and hit ratio; `-` for what is not known.
 fn cells(workload: &Workload) -> [String; 4] {
     let cells = [
-        workload.keys.map(|keys| keys.to_string()),
+        workload.held_keys.or(workload.keys).map(|keys| keys.to_string()),
         workload.used_bytes.map(size),
         workload.commands_per_second.map(|commands| commands.to_string()),
         workload.hit_ratio.map(|ratio| format!("{:.1} %", 100.0 * ratio)),

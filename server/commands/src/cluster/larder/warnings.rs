@@ -30,15 +30,49 @@ impl Status {
         self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.report.follows.as_ref()?)))
     }
 
-    /// Problems with the disks of other nodes, and with REPLICAOF.
+    /// The problems that nodes report. One that several have, such as that of a feed, is named once.
+    fn node_troubles(&self) -> Vec<String> {
+        let mut nodes_by_trouble: Vec<(&String, Vec<&str>)> = self.trouble.iter().map(|own| (own, vec![""])).collect();
+        for node in self.nodes.iter().filter(|node| node.id != self.me) {
+            let Some(trouble) = node.load.as_ref().and_then(|load| load.report.trouble.as_ref()) else { continue };
+            match nodes_by_trouble.iter_mut().find(|(known, _)| *known == trouble) {
+                Some((_, nodes)) => nodes.push(&node.client),
+                None => nodes_by_trouble.push((trouble, vec![&node.client])),
+            }
+        }
+        let describe = |(trouble, nodes): (&String, Vec<&str>)| {
+            let first = if nodes[0].is_empty() { "this node".to_owned() } else { format!("node {}", nodes[0]) };
+            let others = if nodes.len() > 1 { format!(" (also at {})", nodes[1..].join(", ")) } else { String::new() };
+            format!("{first} needs attention: {trouble}{others}")
+        };
+        nodes_by_trouble.into_iter().map(describe).collect()
+    }
+
+    /// The problems that make a cluster degraded, although its nodes are reachable.
     pub fn troubles(&self) -> Vec<String> {
-        let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
-            Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.report.trouble.as_ref()?))
-        });
+        let slow = self.nodes.iter().filter_map(|it| Some(format!("node {} needs attention: {}", it.client, it.slow?)));
         let sources = self.followed().filter_map(|(node, ReplicationSource { host, port, trouble, .. })| {
             Some(format!("{node} follows {host}:{port} (REPLICAOF), and lacks some of its data: {}", trouble.as_ref()?))
         });
-        disks.chain(sources).collect()
+        self.node_troubles().into_iter().chain(slow).chain(sources).collect()
+    }
+
+    fn cordon_note(&self, node: &NodeStatus) -> String {
+        let advice = self.command(&format!("uncordon {}", node.no));
+        format!("node {} is cordoned, and leads only where no other node can: {advice} ends that", node.client)
+    }
+
+    /// Says if the loss of one node would stop writes, although there are several.
+    fn redundancy_warning(&self) -> Option<String> {
+        let text = match self.nodes.iter().filter(|node| node.state == "up").count() {
+            _ if self.replicas == 2 => {
+                "replicas is 2, which survives no failure: a write needs both replicas, however many nodes there \
+                 are. Move the keys to a cluster that is founded with replicas 3"
+            }
+            2 => "two nodes need each other for writes; add a third to survive the loss of one",
+            _ => return None,
+        };
+        Some(text.to_owned())
     }
 
     /// Says if `on-partition-loss miss` waits for more nodes.
@@ -65,6 +99,7 @@ impl Status {
         self.followed()
             .filter(|(_, followed)| followed.trouble.is_none())
             .map(note)
+            .chain(self.nodes.iter().filter(|node| node.cordoned).map(|node| self.cordon_note(node)))
             .chain(self.setting_notes())
             .chain(self.rollout_note())
             .chain(self.loss_note())
@@ -81,7 +116,6 @@ impl Status {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
-        warnings.extend(self.trouble.iter().map(|trouble| format!("this node needs attention: {trouble}")));
         let unreachable = self.nodes.iter().filter(|node| !node.connected && node.state != "left");
         warnings.extend(unreachable.map(|node| self.unreachable_warning(node)));
         let unserved: Vec<String> =
@@ -127,10 +161,7 @@ impl Status {
                  more (maxmemory-databases)"
             ));
         }
-        let members = self.nodes.iter().filter(|node| node.state == "up").count();
-        if members == 2 {
-            warnings.push("two nodes need each other for writes; add a third to survive the loss of one".into());
-        }
+        warnings.extend(self.redundancy_warning());
         warnings
     }
 

@@ -331,7 +331,9 @@ impl Run<'_> {
     }
 
     async fn run_script(&mut self) -> Result<Ended, Stop> {
-        let mut script = Script::new(Arc::clone(self.setup), self.position, self.tick).ok_or(Stop::TooLarge)?;
+        let is_on_core = self.cost_left != Cost::MAX;
+        let mut script =
+            Script::new(Arc::clone(self.setup), self.position, self.tick, is_on_core).ok_or(Stop::TooLarge)?;
         self.foresight = Some(Foresight::new(&self.setup.commands[self.position]));
         let result = self.answer_calls(&mut script).await;
         self.foresight = None;

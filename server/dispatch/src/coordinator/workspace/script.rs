@@ -52,11 +52,11 @@ pub(super) struct Script(Option<SendWrapper<Stackful>>);
 
 impl Script {
     /// The script of the command at `position`. `None` if there is no memory for a stack.
-    pub fn new(setup: Arc<Setup>, position: usize, tick: Tick) -> Option<Self> {
+    pub fn new(setup: Arc<Setup>, position: usize, tick: Tick, is_on_core: bool) -> Option<Self> {
         let stack = SPARE_STACKS.with_borrow_mut(Vec::pop).or_else(|| DefaultStack::new(STACK_BYTES).ok())?;
         let coroutine = Coroutine::with_stack(stack, move |yielder, first: Option<Bytes>| {
             let (is_aborted, is_killed) = (Cell::new(first.is_none()), Cell::new(false));
-            run(&setup, position, tick, &Host { yielder, setup: &setup, is_aborted, is_killed })
+            run(&setup, position, tick, &Host { yielder, setup: &setup, is_on_core, is_aborted, is_killed })
         });
         Some(Self(Some(SendWrapper::new(coroutine))))
     }
@@ -106,6 +106,7 @@ fn run(setup: &Setup, position: usize, tick: Tick, host: &Host<'_>) -> Ended {
 struct Host<'a> {
     yielder: &'a Yielder<Option<Bytes>, Suspension>,
     setup: &'a Setup,
+    is_on_core: bool,
     is_aborted: Cell<bool>,
     is_killed: Cell<bool>,
 }
@@ -131,6 +132,10 @@ impl Interceptor for Host<'_> {
 
     fn must_stop(&self, spent: Cost) -> bool {
         self.suspend(Suspension::Spent(spent)).is_none()
+    }
+
+    fn is_on_core(&self) -> bool {
+        self.is_on_core
     }
 
     fn waits(&self) -> &Arc<WaitClock> {

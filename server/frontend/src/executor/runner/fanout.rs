@@ -212,8 +212,7 @@ impl Runner {
     ) -> Result<(Bytes, RunOutcome), DeferReason> {
         let (seed, mut out) = (self.rng.next_u64(), ReplyBuffer::new(self.session.version));
         let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
-        let invocation =
-            self.invocation(Caller::Connection { may_restart_offloaded: false }, self.options_for(entry), seed);
+        let invocation = self.invocation(Caller::Connection, self.options_for(entry), seed);
         // The command is timed as a whole, not fragment by fragment.
         let execution = guard.execute(command, invocation, ReplyLimit::on_core(entry.is_write()), None, &mut out);
         if execution.is_abandoned { Err(DeferReason::Expensive) } else { Ok((out.take(), execution.outcome)) }

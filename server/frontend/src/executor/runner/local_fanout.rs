@@ -134,7 +134,7 @@ impl Runner {
         let mut all = RunOutcome::default();
         out.array_header(keys.len());
         for (at, key) in keys.iter().enumerate() {
-            let mut invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+            let mut invocation = self.invocation(Caller::Connection, options, seed);
             invocation.tick += at as u64;
             let limit = ReplyLimit::Abandon(self.cached.read_bytes_max.saturating_sub(out.len() - start));
             let execution = guards[key.guard].execute(command(at), invocation, limit, None, out);
@@ -164,7 +164,7 @@ impl Runner {
         }
         let options = self.options();
         for (key, at) in keys.iter().zip((1..).step_by(2)) {
-            let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+            let invocation = self.invocation(Caller::Connection, options, seed);
             guards[key.guard].store_string(key.hash, &args[at], &args[at + 1], invocation);
         }
         out.ok();

@@ -14,7 +14,6 @@ use larder_base::ids::PartitionId;
 use larder_dispatch::local_check::check_local;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_engine::client::client_memory::ClientMemoryKind;
-use larder_engine::client::monitors;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
@@ -31,12 +30,18 @@ impl ClientExecutor {
     /// done, if this node may not answer locally or it would take long.
     pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: &[Watch], out: &mut ReplyBuffer) -> bool {
         let Some(place) = transaction.place.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
+        // Only a sub-batch can go on on another thread if a script turns out to be slow.
+        if transaction.commands().any(|(entry, _)| entry.spec.runs_scripts) {
+            return false;
+        }
         let partition = Arc::clone(self.runner.dispatcher.partition(place.partition));
         let Some(mut guard) = partition.enter() else { return false };
         let work = QueuedWork { transaction, options: self.runner.options(), map: &self.runner.cached.map };
-        if !matches!(check_local(&mut guard, &partition, &work, self.runner.cached.now.boot_ns), Ok(..=OFFLOAD_COST)) {
+        let Ok(cost @ ..=OFFLOAD_COST) = check_local(&mut guard, &partition, &work, self.runner.cached.now.boot_ns)
+        else {
             return false;
-        }
+        };
+        self.spent += cost;
         match watch.first().map(|watch| &watch.location) {
             None => {}
             Some(WatchLocation::Local(watched))
@@ -60,17 +65,9 @@ impl ClientExecutor {
                 false => ReplyLimit::Abandon(self.runner.cached.read_bytes_max.saturating_sub(mark - start)),
             };
             let command = DataCommand { spec, handler, args, key_hash: None };
-            let invocation = self.runner.invocation(
-                Caller::Connection { may_restart_offloaded: false },
-                self.runner.options(),
-                seed,
-            );
+            let invocation = self.runner.invocation(Caller::Connection, self.runner.options(), seed);
             let execution = guard.execute(command, invocation, limit, Some(&self.runner.dispatcher.stats.timing), out);
             budget.spend(out.len() - mark);
-            if entry.spec.runs_scripts {
-                // No client ran MONITOR when the batch began.
-                drop(monitors::take_calls());
-            }
             if execution.is_abandoned {
                 out.truncate(start);
                 return false;

@@ -241,7 +241,15 @@ impl BlockedCommand {
         out.set_version(command.options.version);
         let Some(handler) = command.spec.handler.data() else { return Bytes::new() };
         let (caller, options) = (Caller::Batch { is_full: false }, command.options);
-        let invocation = Invocation { caller, client: ClientId::NONE, options, now, tick: clock::tick_of(now), seed };
+        let invocation = Invocation {
+            caller,
+            client: ClientId::NONE,
+            options,
+            now,
+            tick: clock::tick_of(now),
+            seed,
+            may_restart_offloaded: false,
+        };
         let command = DataCommand { spec: command.spec, handler, args: command.args, key_hash: None };
         let execution = state.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut out);
         state.count(execution.outcome);

@@ -188,7 +188,10 @@ impl<RT: AsyncRuntime> Group<RT> {
             one.replica != self.me && among.contains(&one.replica) && self.is_responsive_and_current(one.replica)
         };
         let candidates = self.progress().into_iter().filter(usable);
-        candidates.min_by_key(|one| (lacks_items(self, one.replica), one.behind)).map(|one| one.replica)
+        let rank = |one: &ReplicaProgress| {
+            (lacks_items(self, one.replica), self.host.avoided.contains(one.replica.node), one.behind)
+        };
+        candidates.min_by_key(rank).map(|one| one.replica)
     }
 
     /// Hands leadership to `to`, a voter. Returns when the transfer was requested, not when it has happened.
@@ -255,6 +258,15 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// it.
     pub async fn hand_over(&self) -> bool {
         self.hand_over_avoiding(&BTreeSet::new()).await
+    }
+
+    /// Hands leadership to a voter that can serve at once, and whose node is not `unfit`, if there is one.
+    pub async fn give_way(&self, unfit: &BTreeSet<NodeNo>) {
+        let (mut voters, _) = self.voters();
+        voters.retain(|replica| !unfit.contains(&replica.node) && !lacks_items(self, *replica));
+        if let Some(heir) = self.best_follower(&voters) {
+            let _ = self.transfer(heir).await;
+        }
     }
 
     /// [`Group::hand_over`], but not to replicas on the nodes in `avoided`.

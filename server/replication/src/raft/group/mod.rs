@@ -95,6 +95,7 @@ pub struct GroupHost {
     pub wal: OnceLock<Arc<Wal>>,
     pub full_disks: FullDisks,
     pub follower_reads: FollowerReads,
+    pub avoided: super::AvoidedNodes,
     /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
     pub diverged: SetOnce<PartitionId>,
 }
@@ -317,6 +318,15 @@ impl<RT: AsyncRuntime> Group<RT> {
         } else if self.cut_off_checks.fetch_add(1, Ordering::Relaxed) >= CUT_OFF_CHECKS {
             self.inbox.give_up();
         }
+    }
+
+    /// Whether this replica leads, and a majority has acknowledged that within an election timeout.
+    pub fn has_majority(&self) -> bool {
+        let Ok(leader) = self.raft.as_leader() else { return false };
+        leader
+            .last_quorum_acked()
+            .is_some_and(|at| at.elapsed() < Duration::from_millis(self.host.timing.election_ms.1))
+            || is_sole_voter::<RT>(&self.raft, *leader.leader_id())
     }
 
     /// Whether this replica leads, but has had no quorum acknowledgement for long, or has entries that full disks keep

@@ -70,6 +70,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.grants.changed.notify_waiters();
         if now_ns >= holders.voters.1 + VOTERS_AGE_NS_MAX {
             let (voters, is_changing) = self.voters();
+            holders.slow = voters.iter().copied().filter(|voter| self.host.avoided.is_slow(voter.node)).collect();
             holders.voters = (if is_changing { BTreeSet::new() } else { voters }, now_ns);
         }
         holders.judge_spare(from, acked, now_ns)

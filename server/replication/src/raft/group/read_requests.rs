@@ -80,7 +80,9 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// 25 ms.
     pub fn renew_read_lease(self: &Arc<Self>, now_ns: u64) {
         let hints = &self.partition.read_hints;
-        let is_wanted = hints.is_wanted(now_ns) && self.host.follower_reads.is_enabled.load(Ordering::Relaxed);
+        let is_wanted = hints.is_wanted(now_ns)
+            && self.host.follower_reads.is_enabled.load(Ordering::Relaxed)
+            && (!self.host.avoided.contains(self.me.node) || planted(Bug::AvoidedNodeKeepsReadLease));
         let mut renewal = self.requests.renewal.lock();
         if !is_wanted && !renewal.is_active && now_ns < renewal.check_ns || self.stopped.load(Ordering::SeqCst) {
             return;

@@ -161,7 +161,7 @@ function showNodes({ nodes, me }, overview) {
     const figures = [
       [node.state],
       [`${number(node.leads)} of ${number(node.replicas)}`],
-      [number(node.keys)],
+      [number(node.held_keys ?? node.keys)],
       [ifKnown(node.commands_per_second, rate)],
       [ifKnown(node.p99_us, SCALES.p99_us.text)],
       [percent(node.hit_ratio)],

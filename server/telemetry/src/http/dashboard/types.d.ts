@@ -13,6 +13,7 @@ interface Workload {
 }
 
 interface ClusterNode extends Workload {
+  held_keys?: number;
   no: number;
   id: string;
   client: string;

@@ -1,0 +1,105 @@
+//! What a connection does while its batch waits: it sends earlier replies, and drops reads whose client has gone.
+
+use super::connection::End;
+use super::connection_io::ConnectionIo;
+use super::socket::Socket;
+use super::time_slices;
+use larder_engine::spec::lookup::Lookup;
+use larder_protocol::{CommandBatch, Flags};
+use std::future::{Future, poll_fn};
+use std::ops::ControlFlow::{Break, Continue};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::Sleep;
+
+/// How long reads wait after their client has closed the connection. It may have closed only its own direction, as
+/// `nc` does, and still read the replies.
+const CLOSED_WAIT: Duration = Duration::from_secs(1);
+
+/// A batch that is being executed.
+pub(super) struct WaitingBatch<'a> {
+    input: &'a [u8],
+    batch: &'a CommandBatch,
+    /// Whether the input has further commands.
+    has_rest: bool,
+    pub has_waited: bool,
+    /// Set once the socket has further input, or its end.
+    check: Option<Pin<Box<Sleep>>>,
+}
+
+impl<'a> WaitingBatch<'a> {
+    /// For the commands in the first `decoded` bytes of `input`.
+    #[inline]
+    pub fn new(input: &'a [u8], decoded: usize, batch: &'a CommandBatch) -> Self {
+        Self { input: &input[..decoded], batch, has_rest: input.len() > decoded, has_waited: false, check: None }
+    }
+
+    /// Waits for the client's turn on a crowded core.
+    #[inline]
+    pub async fn take_turn(&mut self, connection_io: &mut ConnectionIo, stream: &mut Socket) -> Result<(), End> {
+        if !time_slices::is_crowded() {
+            return Ok(());
+        }
+        Box::pin(async { self.wait(pin!(time_slices::turn()), connection_io, stream).await }).await?;
+        self.has_waited = false;
+        Ok(())
+    }
+
+    /// Waits for `work`, and sends earlier replies whenever it is pending. It goes on only once the batch's own early
+    /// replies are written.
+    #[inline]
+    pub async fn wait<T>(
+        &mut self,
+        mut work: Pin<&mut impl Future<Output = T>>,
+        connection_io: &mut ConnectionIo,
+        stream: &mut Socket,
+    ) -> Result<T, End> {
+        loop {
+            let step = poll_fn(|context| {
+                if let Poll::Ready(result) = work.as_mut().poll(context) {
+                    return Poll::Ready(Break(Ok(result)));
+                }
+                self.has_waited = true;
+                // An error is ignored here, since the next write reports it again.
+                let _ = connection_io.poll_send(stream, context);
+                if self.is_abandoned(stream, context) {
+                    return Poll::Ready(Break(Err(End::Lost)));
+                }
+                connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
+            });
+            match step.await {
+                Break(result) => return result,
+                Continue(early) => Box::pin(connection_io.write_early(stream, *early)).await?,
+            }
+        }
+    }
+
+    /// Whether the client has closed the connection a while ago, and nothing is lost if its commands are dropped.
+    fn is_abandoned(&mut self, stream: &Socket, context: &mut Context<'_>) -> bool {
+        if self.check.is_none() && (self.has_rest || stream.tcp().poll_read_ready(context).is_pending()) {
+            return false;
+        }
+        while self
+            .check
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSED_WAIT)))
+            .as_mut()
+            .poll(context)
+            .is_ready()
+        {
+            if stream.has_ended() && self.has_only_quick_reads() {
+                return true;
+            }
+            self.check = None;
+        }
+        false
+    }
+
+    /// Slow reads are left out: they may take that long for a client that does wait.
+    fn has_only_quick_reads(&self) -> bool {
+        (0..self.batch.len()).all(|at| {
+            let entry = Lookup::for_clients().find(self.batch.args(self.input, at));
+            entry.is_ok_and(|entry| entry.has(Flags::FAST) && entry.has(Flags::READONLY))
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! `larder cordon` and `larder uncordon`.
+
+use super::{PERIOD, Remote, done, find, short};
+use crate::{Outcome, failed};
+use std::time::{Duration, Instant};
+
+/// How long a cordoned node may take to hand over. It tries again each second.
+const HANDOVER_WAIT: Duration = Duration::from_secs(10);
+
+/// Cordons a node, and waits until other nodes lead all of its partitions.
+pub(super) async fn begin(remote: &mut Remote, name: &str) -> Outcome {
+    let node = find(remote, name).await?;
+    remote.call(&["LARDER", "CORDON", &node.id]).await?;
+    let begun = Instant::now();
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let partitions = remote.status().await?.partitions;
+        let held = partitions.iter().filter(|partition| partition.replicas.contains(&node.no));
+        match held.filter(|partition| partition.leader.is_none_or(|leader| leader == node.no)).count() {
+            0 => return done(remote.json, "cordoned", &node, "is cordoned: it leads nothing, and keeps its data"),
+            count if begun.elapsed() > HANDOVER_WAIT => {
+                return Err(failed(format!(
+                    "{} is cordoned, but no other node has taken {count} of its partitions: their other replicas are \
+                     missing, behind, slow or cordoned. See larder status",
+                    short(&node)
+                )));
+            }
+            _ => {}
+        }
+    }
+}
+
+pub(super) async fn end(remote: &mut Remote, name: &str) -> Outcome {
+    let node = find(remote, name).await?;
+    remote.call(&["LARDER", "UNCORDON", &node.id]).await?;
+    done(remote.json, "uncordoned", &node, "is not cordoned, and may lead again")
+}
