@@ -2,6 +2,7 @@
 
 mod cgroup;
 mod servers;
+mod troubles;
 
 use crate::cpu::resident_bytes;
 use crate::load::pipelined;
@@ -13,13 +14,13 @@ use crate::target::identify;
 use cgroup::MemoryGroup;
 use clap::ValueEnum;
 use cluster_harness::process::{Client, Cluster, Network, NodeSite, Value};
-use rustix::process::Signal;
-use servers::{Replicated, Servers, TIMEOUT, signal};
+use servers::{Replicated, Servers, TIMEOUT};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
+pub use troubles::Trouble;
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 4000;
@@ -27,8 +28,6 @@ const VALUE_BYTES: usize = 4000;
 const NOISE_BYTES: usize = 4 << 20;
 /// Clients ask for this many times the keys that fit.
 const KEYS_FACTOR: u64 = 8;
-const SLOW_READERS: usize = 100;
-const SUBSCRIBERS: u64 = 8;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(50);
 /// How long the measurement goes on before the servers are asked whether they have recovered.
 const AFTER: Duration = Duration::from_secs(3);
@@ -50,7 +49,7 @@ pub struct Options {
     /// Requests per second
     #[arg(long, default_value_t = 2500, value_parser = positive::<u32>)]
     pub rate: u32,
-    /// Seconds of a pause or a downtime; the other kinds of trouble last eight times as long
+    /// Seconds of a pause or a downtime; the other kinds that strain the memory last eight times as long
     #[arg(long, default_value = "4", value_parser = seconds)]
     pub time: Duration,
     /// Only these kinds of trouble
@@ -62,23 +61,6 @@ pub struct Options {
     /// Flags for Larder
     #[arg(last = true)]
     pub flags: Vec<String>,
-}
-
-/// It strikes a follower, unless its name says otherwise.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, ValueEnum)]
-pub enum Trouble {
-    None,
-    Pause,
-    LongPause,
-    Restart,
-    Crash,
-    CutOff,
-    HangingDisk,
-    StuckSubscribers,
-    SlowReaders,
-    LongReplies,
-    LeaderPause,
-    LeaderCrash,
 }
 
 /// What happened from the start of a trouble until all servers had recovered.
@@ -94,6 +76,8 @@ pub struct Line {
     lost_jobs: i64,
     hit_percent: f64,
     p99_ms: f64,
+    /// The median of the p99 of the [`Trouble::settled_seconds`].
+    settled_p99_ms: Option<f64>,
     longest_ms: f64,
     peak_mib: u64,
 }
@@ -184,9 +168,7 @@ impl<'a> Drill<'a> {
         let (keys, mut lines) = (self.fill()?, Vec::new());
         let mut chosen = self.options.trouble.clone();
         if chosen.is_empty() {
-            chosen.extend(
-                Trouble::value_variants().iter().filter(|it| **it != Trouble::CutOff || self.network.is_some()),
-            );
+            chosen.extend(Trouble::value_variants().iter().filter(|it| !it.needs_network() || self.network.is_some()));
         }
         for trouble in chosen {
             let line = self.measure(trouble, keys)?;
@@ -219,7 +201,7 @@ impl<'a> Drill<'a> {
     }
 
     fn measure(&mut self, trouble: Trouble, keys: u64) -> io::Result<Line> {
-        let is_follower = !matches!(trouble, Trouble::LeaderPause | Trouble::LeaderCrash);
+        let is_follower = !trouble.strikes_leader();
         let troubled = (self.servers.leader()? + usize::from(is_follower)) % self.servers.all().len();
         let (directory, jobs_before) = (self.servers.directory(troubled), self.queue_length()?);
         let workload = Workload::CacheAside { noise: self.noise.clone(), value_bytes: VALUE_BYTES };
@@ -239,7 +221,11 @@ impl<'a> Drill<'a> {
         struck?;
         clients.stop();
         let seen = clients.take()?;
+        let settled = trouble.settled_seconds().and_then(|seconds| seen.p99_ns_by_second.get(seconds));
+        let mut settled_ns = settled.unwrap_or_default().to_vec();
+        settled_ns.sort_unstable();
         Ok(Line {
+            settled_p99_ms: settled_ns.get(settled_ns.len() / 2).map(|ns| *ns as f64 / 1e6),
             trouble,
             seconds: begun.elapsed().as_secs_f64(),
             errors: seen.failed,
@@ -255,63 +241,6 @@ impl<'a> Drill<'a> {
 
     fn queue_length(&self) -> io::Result<i64> {
         Ok(self.connect(self.servers.leader()?)?.words(&format!("LLEN {QUEUE}"))?.integer())
-    }
-
-    fn strike(&mut self, trouble: Trouble, number: usize, started: &mpsc::Sender<u32>) -> io::Result<()> {
-        let (short, long, pid) = (self.options.time, 8 * self.options.time, self.servers.all()[number].1);
-        match trouble {
-            Trouble::None => thread::sleep(short),
-            Trouble::Pause | Trouble::LongPause | Trouble::LeaderPause => {
-                signal(pid, Signal::STOP)?;
-                thread::sleep(if trouble == Trouble::LongPause { long } else { short });
-                signal(pid, Signal::CONT)?;
-            }
-            Trouble::Restart | Trouble::Crash | Trouble::LeaderCrash => {
-                self.servers.restart(number, trouble == Trouble::Restart, short)?;
-                let _ = started.send(self.confine(number));
-            }
-            Trouble::CutOff => {
-                let network = self.network.ok_or_else(|| io::Error::other("cut-off needs network namespaces"))?;
-                for other in (0..self.servers.all().len()).filter(|other| *other != number) {
-                    network.cut(number, other);
-                    network.cut(other, number);
-                }
-                thread::sleep(long);
-                network.mend();
-            }
-            Trouble::HangingDisk => self.servers.hang_checkpoint(number, long)?,
-            Trouble::StuckSubscribers => self.publish_unread(number, long)?,
-            Trouble::SlowReaders | Trouble::LongReplies => {
-                let mut readers = (0..SLOW_READERS).map(|_| self.connect(number)).collect::<io::Result<Vec<_>>>()?;
-                let last = (MIB as usize / JOB_BYTES).to_string();
-                for reader in &mut readers {
-                    if trouble == Trouble::SlowReaders {
-                        (0..2000).for_each(|key| reader.queue(&[b"GET", format!("key:{}", key % 100).as_bytes()]));
-                        thread::sleep(long / SLOW_READERS as u32);
-                    } else {
-                        (0..20).for_each(|_| reader.queue(&[b"LRANGE", QUEUE.as_bytes(), b"0", last.as_bytes()]));
-                    }
-                    reader.flush()?;
-                }
-                thread::sleep(if trouble == Trouble::LongReplies { long } else { Duration::ZERO });
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends 12 MB within `time` to each of some subscribers that do not read.
-    fn publish_unread(&self, number: usize, time: Duration) -> io::Result<()> {
-        const ROUNDS: u32 = 600;
-        let (mut publisher, mut subscribers) = (self.connect(self.servers.leader()?)?, Vec::new());
-        for channel in 0..SUBSCRIBERS {
-            subscribers.push_mut(self.connect(number)?).words(&format!("SUBSCRIBE {channel}"))?;
-        }
-        (0..ROUNDS).try_for_each(|_| {
-            thread::sleep(time / ROUNDS);
-            pipelined(&mut publisher, SUBSCRIBERS, |client, channel| {
-                client.queue(&[b"PUBLISH", channel.to_string().as_bytes(), &self.noise[..20_000]]);
-            })
-        })
     }
 }
 
@@ -359,7 +288,8 @@ impl fmt::Display for Line {
         let Self { seconds, errors, kept_percent, lost_jobs, hit_percent, p99_ms, longest_ms, peak_mib, .. } = self;
         let name = self.trouble.to_possible_value().unwrap_or_default();
         write!(f, "{:<18}{seconds:>12.0}{errors:>12}{kept_percent:>12.1}{lost_jobs:>12}", name.get_name())?;
-        write!(f, "{hit_percent:>12.1}{p99_ms:>12.1}{longest_ms:>12.0}{peak_mib:>12}")?;
+        let settled = self.settled_p99_ms.map_or("-".to_owned(), |ms| format!("{ms:.1}"));
+        write!(f, "{hit_percent:>12.1}{p99_ms:>12.1}{settled:>12}{longest_ms:>12.0}{peak_mib:>12}")?;
         self.samples.iter().try_for_each(|error| write!(f, "\n  {error}"))
     }
 }
@@ -371,8 +301,8 @@ impl fmt::Display for Report {
         for Table { version, keys, is_confined, lines } in &self.tables {
             let groups = if *is_confined { "in" } else { "without" };
             write!(f, "\n\n{version}, {keys} keys, {groups} memory cgroups\n{:<18}", "trouble")?;
-            let head = ["seconds", "errors", "keys, %", "lost jobs", "hits, %", "p99, ms", "longest, ms", "RSS, MiB"];
-            head.iter().try_for_each(|word| write!(f, "{word:>12}"))?;
+            let head = "seconds|errors|keys, %|lost jobs|hits, %|p99, ms|settled, ms|longest, ms|RSS, MiB";
+            head.split('|').try_for_each(|word| write!(f, "{word:>12}"))?;
             lines.iter().try_for_each(|line| write!(f, "\n{line}"))?;
         }
         Ok(())

@@ -150,6 +150,15 @@ impl Network {
         self.in_node(to, &["iptables", "-w", "-A", "INPUT", "-s", &source, "-j", "DROP"]);
     }
 
+    /// Drops this share of the packets that `node` gets from the other nodes, and as much of what they get from it.
+    pub fn lose(&self, node: usize, percent: u32) {
+        let share = (f64::from(percent) / 100.0).to_string();
+        for (from, to) in (0..self.nodes).filter(|other| *other != node).flat_map(|it| [(it, node), (node, it)]) {
+            let rule = ["iptables", "-w", "-A", "INPUT", "-s", &self.host(from).to_string(), "-j", "DROP"];
+            self.in_node(to, &[&rule[..], &["-m", "statistic", "--mode", "random", "--probability", &share]].concat());
+        }
+    }
+
     /// Drops all traffic between the nodes to or from this port, like a firewall that lacks a rule.
     pub fn close_port(&self, port: u16) {
         for node in 0..self.nodes {
