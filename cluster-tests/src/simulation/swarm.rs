@@ -274,6 +274,11 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         "the last release neither avoids nodes nor announces a lost majority",
     ),
     (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),
+    (
+        faults(&[Fault::SlowNode, Fault::LostMajority]),
+        features(&[Feature::MemoryLimit]),
+        "in so long a run, keys without a TTL fill the small memory",
+    ),
 ];
 
 /// What is chosen for runs. Their seeds draw the rest.

@@ -12,8 +12,8 @@ pub const CHECK_INSTRUCTIONS: u32 = 10_000;
 pub const BRIEF_CHECK_INSTRUCTIONS: u32 = 500;
 /// How much the heap may grow in a brief run.
 pub(crate) const GROWTH_BYTES_MAX: usize = 256 * 1024;
-/// The longest text that a brief run may match against a pattern, which can take quadratic time.
-pub(crate) const MATCHED_BYTES_MAX: usize = 4096;
+/// How many steps one match may take at worst in a brief run: some milliseconds.
+const MATCH_STEPS_MAX: u64 = 1_000_000;
 
 thread_local! {
     /// How often scripts on this thread have hit a memory limit. A suspended script counts those of others, too, which
@@ -41,4 +41,19 @@ pub(crate) fn note_error(error: &Value) {
     if is_refusal {
         note_refusal();
     }
+}
+
+/// Whether a match may backtrack for long. At worst it tries each way to divide the text among the pattern's
+/// repetitions and, without an anchor, its start.
+pub(crate) fn may_match_for_long(text_bytes: usize, pattern: &[u8]) -> bool {
+    let (mut bytes, mut choices) = (pattern.iter(), u64::from(!pattern.starts_with(b"^")));
+    while let Some(byte) = bytes.next() {
+        choices += u64::from(match byte {
+            b'%' => bytes.next() == Some(&b'b'),
+            _ => b"?*+-".contains(byte),
+        });
+    }
+    let more =
+        |steps: u64, choice| Some(steps * (text_bytes as u64 + choice) / choice).filter(|it| *it <= MATCH_STEPS_MAX);
+    (1..=choices).try_fold(1, more).is_none()
 }

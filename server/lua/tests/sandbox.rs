@@ -6,6 +6,14 @@ use larder_protocol::{Args, ReplyBuffer};
 /// A host that answers each command with its name, and interrupts a script after a number of checks.
 struct Echo {
     polls_left: usize,
+    is_brief: bool,
+    has_outgrown: bool,
+}
+
+impl Echo {
+    fn new(polls_left: usize) -> Self {
+        Self { polls_left, is_brief: false, has_outgrown: false }
+    }
 }
 
 impl Host for Echo {
@@ -26,6 +34,14 @@ impl Host for Echo {
         self.polls_left = self.polls_left.saturating_sub(1);
         (self.polls_left == 0).then_some("ERR stopped")
     }
+
+    fn is_brief(&self) -> bool {
+        self.is_brief
+    }
+
+    fn note_outgrown(&mut self) {
+        self.has_outgrown = true;
+    }
 }
 
 struct Bench {
@@ -40,13 +56,17 @@ impl Bench {
 
     /// The reply to a script, or the error that has ended it and its line.
     fn run(&mut self, code: &str) -> String {
+        self.run_at(&mut Echo::new(10_000), code)
+    }
+
+    fn run_at(&mut self, host: &mut Echo, code: &str) -> String {
         self.number += 1;
         if let Err(why) = self.vm.compile(self.number, code.as_bytes()) {
             return format!("does not compile: {}", String::from_utf8_lossy(&why));
         }
         let mut reply = ReplyBuffer::default();
         let (keys, arguments) = (vec![&b"key"[..]].into_iter(), vec![&b"a"[..], b"b"].into_iter());
-        match self.vm.run(self.number, Inputs { keys, arguments }, 1, &mut Echo { polls_left: 10_000 }, &mut reply) {
+        match self.vm.run(self.number, Inputs { keys, arguments }, 1, host, &mut reply) {
             Ok(()) => String::from_utf8_lossy(reply.as_slice()).replace("\r\n", "|"),
             Err(failure) => {
                 let line = failure.place.map_or(0, |(_, line)| line);
@@ -127,14 +147,11 @@ fn long_results_are_whole_however_much_was_compiled() {
         let functions =
             (0..40).map(|number| format!("redis.register_function('f{number}', function() return {library} end)"));
         let code = functions.collect::<Vec<_>>().join("\n");
-        assert_eq!(
-            bench.vm.load_library(library, code.as_bytes(), &mut Echo { polls_left: 10_000 }).unwrap().len(),
-            40
-        );
+        assert_eq!(bench.vm.load_library(library, code.as_bytes(), &mut Echo::new(10_000)).unwrap().len(), 40);
     }
     let (none, mut reply) = ([&b""[..]; 0], ReplyBuffer::default());
     let parameters = Inputs { keys: none.into_iter(), arguments: none.into_iter() };
-    bench.vm.call(250, "f39", parameters, 1, &mut Echo { polls_left: 10_000 }, &mut reply).unwrap();
+    bench.vm.call(250, "f39", parameters, 1, &mut Echo::new(10_000), &mut reply).unwrap();
     assert_eq!(reply.as_slice(), b":250\r\n");
 
     let texts = bench.run("local t = {} for i = 1, 20000 do t[i] = 'v' .. i end return t");
@@ -201,4 +218,28 @@ fn errors_of_commands_reach_the_script() {
         "*2|$-1|$10|WRONG kind|"
     );
     assert_eq!(bench.run("\n\nlocal function f() redis.call('fail') end\nf()"), "WRONG kind at 3");
+}
+
+#[test]
+fn a_brief_run_ends_before_a_library_call_takes_long() {
+    let mut bench = Bench::new();
+    let mut outgrows = |code: &str| {
+        let mut host = Echo { is_brief: true, ..Echo::new(10_000) };
+        bench.run_at(&mut host, code);
+        host.has_outgrown
+    };
+    for call in [
+        "string.rep('a', 2^24)",
+        "string.find(('a'):rep(300), 'a*a*a*b')",
+        "string.gsub(('a'):rep(9000), 'a*b', '')",
+        "cjson.encode((function() local t = {} for i = 1, 30 do t = {t, t} end return t end)())",
+        "cmsgpack.pack((function() local t = {} for i = 1, 14 do t = {t, t, t} end return t end)())",
+    ] {
+        assert!(outgrows(&format!("return {call}")), "{call}");
+        assert!(outgrows(&format!("pcall(function() return {call} end) return 1")), "{call}, caught");
+    }
+    for call in ["string.match('bull:queue:17', '^(%a+):(.-):(%d+)$')", "cjson.decode('[1, 2]')", "error('other')"] {
+        assert!(!outgrows(&format!("return {call}")), "{call}");
+    }
+    assert_eq!(bench.run("return #string.rep('a', 2^20)"), ":1048576|", "an ordinary run has no such limit");
 }

@@ -61,9 +61,7 @@ impl MetadataState {
                 starts,
                 lossy,
             } => {
-                if saved {
-                    self.require(FeatureLevel::SAVED_ITEMS)?;
-                }
+                saved.then(|| self.require(FeatureLevel::SAVED_ITEMS)).transpose()?;
                 self.check_starts(&starts)?;
                 let record = self.partitions.get(usize::from(partition)).filter(|record| self.prefers_empty(record));
                 let holders = record

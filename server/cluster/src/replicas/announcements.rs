@@ -38,9 +38,11 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let asleep_at = RT::Instant::now();
             let _ = RT::timeout(until_tick, self.host.roles_changed.notified()).await;
             let slept = asleep_at.elapsed().min(if planted(Bug::OwnPauseIsOutage) { Duration::MAX } else { TURN_MAX });
-            let silent_max = SILENT_MAX + MAINTENANCE_PERIOD * 5 * topology.broadcast_slowdown();
-            for partition in self.routes.partitions().iter() {
-                partition.availability.pass(slept.as_nanos() as u64, silent_max.as_nanos() as u64);
+            let present = self.routes.topology();
+            for (index, partition) in self.routes.partitions().iter().enumerate() {
+                let is_served = present.owners.get(index).is_none_or(|owners| present.is_served(owners));
+                let interval = MAINTENANCE_PERIOD * 5 * if is_served { present.broadcast_slowdown() } else { 1 };
+                partition.availability.pass(slept.as_nanos() as u64, (SILENT_MAX + interval).as_nanos() as u64);
             }
             let leader_announcement = self.leader_announcement();
             if leader_announcement != last || !Arc::ptr_eq(&topology, &self.routes.topology()) {

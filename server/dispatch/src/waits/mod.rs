@@ -146,6 +146,9 @@ impl Waits {
         wait: &mut Wait,
         search: &LeaderSearch,
     ) -> Result<(SubBatchOutcome, Option<Unblock>), Failure> {
+        if wait.partition.availability.is_down() {
+            return Ok((SubBatchOutcome::Refused(Refusal::Unreachable), None));
+        }
         Ok(match wait.partition.wait_in_turn(&mut wait.wanted, || self.instant()).await {
             WaitStart::Later => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
             WaitStart::Done(replies) => (SubBatchOutcome::Applied(replies), None),

@@ -106,6 +106,14 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     cost.saturating_add(COMMAND + args.len() as u64 * ARGUMENT)
 }
 
+/// What a command costs in addition under a savepoint, which keeps a copy of a collection that changes its key.
+pub fn under_savepoint(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+    match (spec.name, args.get(1)) {
+        ("rename" | "renamenx" | "move", Some(key)) => elements(keyspace, key).saturating_mul(300),
+        _ => 0,
+    }
+}
+
 /// Cost of sorting one pending entry.
 const SORTED_ENTRY: Cost = 150;
 

@@ -298,18 +298,13 @@ impl<'c, 'k> Runner<'c, 'k> {
 
     fn data(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
         let Some(run) = crate::internal::in_script(entry.spec, self.context.level).handler.data() else { return false };
-        let context = &mut *self.context;
-        context.keyspace.select(self.database);
-        self.pace.spend(match cost::depends_on_keys(entry.spec) {
-            true => cost::of(entry.spec, args, &context.keyspace),
-            false => cost::COMMAND,
-        });
-        // A savepoint cannot undo a command on a whole database.
-        if context.may_restart_offloaded && (self.pace.is_expensive() || run.1 && entry.is_everywhere()) {
+        self.context.keyspace.select(self.database);
+        if !self.afford(entry, args, run.1) {
             self.must_restart = true;
             reply.error(AGAIN);
             return true;
         }
+        let context = &mut *self.context;
         let seed = match &context.effects {
             Some(effects) if run.1 => effects.seed(),
             _ => crate::exec::effects::seed_of(context.seed, self.calls),
@@ -369,6 +364,20 @@ impl<'c, 'k> Runner<'c, 'k> {
             }
         }
         true
+    }
+
+    /// Adds the cost of a command. Returns false if the script has to be restarted on an offload thread for it.
+    fn afford(&mut self, entry: &CommandEntry, args: Args<'_>, writes: bool) -> bool {
+        let keyspace = &self.context.keyspace;
+        self.pace.spend(match cost::depends_on_keys(entry.spec) {
+            true => cost::of(entry.spec, args, keyspace),
+            false => cost::COMMAND,
+        });
+        if writes && self.savepoint.is_some() {
+            self.pace.spend(cost::under_savepoint(entry.spec, args, keyspace));
+        }
+        // A savepoint cannot undo a command on a whole database.
+        !self.context.may_restart_offloaded || !(self.pace.is_expensive() || writes && entry.is_everywhere())
     }
 
     /// Executes a command that does not access data.

@@ -27,6 +27,10 @@ use larder_engine::{CommandError, CommandSpec, Control, Handler};
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use std::sync::Arc;
 
+/// These time themselves, or wait for other servers. The commands of a transaction are timed one by one.
+const UNTIMED: [Control; 6] =
+    [Control::Exec, Control::Migrate, Control::Keys, Control::Snapshot, Control::Changes, Control::Affinity];
+
 impl ClientExecutor {
     /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
@@ -50,18 +54,7 @@ impl ClientExecutor {
         let mark = out.len();
         let (entry, args) = (candidate.entry, candidate.args);
         let is_connection = matches!(entry.spec.handler, Handler::Connection(_));
-        // These time themselves, or wait for other servers. The commands of a transaction are timed one by one.
-        let is_timed = !is_connection
-            && ![
-                Control::Exec,
-                Control::Migrate,
-                Control::Keys,
-                Control::Snapshot,
-                Control::Changes,
-                Control::Affinity,
-            ]
-            .into_iter()
-            .any(|it| entry.controls(it));
+        let is_timed = !is_connection && !UNTIMED.into_iter().any(|it| entry.controls(it));
         let begun = self.runner.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
         let result = self.execute_barrier(&candidate, out).await;
         let expense = self.runner.expense.take();

@@ -156,6 +156,7 @@ impl ClientExecutor {
         slot: Slot,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        self.has_failed_write |= delivered.is_outage() && self.last.is_some_and(CommandEntry::is_write);
         match delivered {
             Delivery::Applied(replies) => match why {
                 Some(Unblock::Error) if is_null(replies.get(0)) => Err(Rejection::Unblocked),

@@ -201,9 +201,9 @@ impl ClientExecutor {
         self.has_failed_write
     }
 
-    /// Lets the next batch continue the pipeline. Otherwise each batch begins one.
-    pub fn continue_pipeline(&mut self) {
-        self.continues_pipeline = true;
+    /// Sets whether the next batches continue the pipeline. Otherwise each begins one.
+    pub fn continue_pipeline(&mut self, continues: bool) {
+        self.continues_pipeline = continues;
     }
 
     /// The boot time at which the last batch began, or ended its last wait.
@@ -227,7 +227,7 @@ impl ClientExecutor {
     pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
         self.begin_batch(input.len());
         if self.has_failed_write && from == 0 {
-            self.has_failed_write = std::mem::take(&mut self.continues_pipeline);
+            self.has_failed_write = self.continues_pipeline;
         }
         self.runner.window.priority = match batch.len() {
             _ if self.runner.session.client.memory.reads_slowly.load(Ordering::Relaxed) => Priority::SlowReader,

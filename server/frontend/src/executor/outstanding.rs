@@ -70,11 +70,7 @@ impl ClientExecutor {
     /// placeholders.
     pub(super) async fn flush(&mut self, out: &mut ReplyBuffer) {
         if !self.outstanding.deferred.is_empty() {
-            self.runner.meter.stop();
-            for reply in std::mem::take(&mut self.outstanding.deferred) {
-                out.raw(&reply.into_inner().await);
-            }
-            self.resume();
+            self.append_deferred(out).await;
         }
         if self.outstanding.pending.is_empty() {
             return;
@@ -138,6 +134,14 @@ impl ClientExecutor {
         match cut {
             0 => drop(self.answer_delivered(placeholders, delivered, out).await),
             _ => Box::pin(cut_reads::answer(self, routed_batches, placeholders, delivered, out)).await,
+        }
+        self.resume();
+    }
+
+    async fn append_deferred(&mut self, out: &mut ReplyBuffer) {
+        self.runner.meter.stop();
+        for reply in std::mem::take(&mut self.outstanding.deferred) {
+            out.raw(&reply.into_inner().await);
         }
         self.resume();
     }

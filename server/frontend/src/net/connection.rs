@@ -390,18 +390,7 @@ impl Connection {
             let mut at = 0;
             while at < complete {
                 let from = at;
-                let Buffers { input, batch, output, .. } = &mut *buffers;
-                let mut waiting = WaitingBatch::new(input, consumed, batch);
-                waiting.take_turn(&mut self.connection_io, stream).await?;
-                at = {
-                    let work = pin!(self.executor.execute(&input[..consumed], batch, at, output));
-                    waiting.wait(work, &mut self.connection_io, stream).await?
-                };
-                let has_waited = waiting.has_waited;
-                time_slices::note_batch(self.executor.last_boot_ns());
-                if self.executor.has_failed_write() && at == complete {
-                    self.follow_failed_write(consumed, input.len() - consumed + stream.unread_bytes());
-                }
+                let has_waited = self.execute(&mut buffers, consumed, &mut at, stream).await?;
                 self.connection_io.credit = self.executor.take_credit();
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 self.connection_io.was_long =
@@ -448,24 +437,45 @@ impl Connection {
         Ok(())
     }
 
+    /// Runs the batch of `consumed` bytes from `at` on, and advances that. Returns whether a command had to wait.
+    #[inline(always)]
+    async fn execute(
+        &mut self,
+        buffers: &mut Buffers,
+        consumed: usize,
+        at: &mut usize,
+        stream: &mut Socket,
+    ) -> Result<bool, End> {
+        let Buffers { input, batch, output, .. } = buffers;
+        let mut waiting = WaitingBatch::new(input, consumed, batch);
+        waiting.take_turn(&mut self.connection_io, stream).await?;
+        *at = {
+            let work = pin!(self.executor.execute(&input[..consumed], batch, *at, output));
+            waiting.wait(work, &mut self.connection_io, stream).await?
+        };
+        time_slices::note_batch(self.executor.last_boot_ns());
+        if self.executor.has_failed_write() && *at == batch.len() {
+            self.follow_failed_write(consumed, input.len() - consumed + stream.unread_bytes());
+        }
+        Ok(waiting.has_waited)
+    }
+
     /// Ends a batch of `consumed` bytes in a pipeline in which a write has failed. The pipeline extends over the input
     /// that had `arrived` when that write's batch ended.
     #[cold]
-    fn follow_failed_write(&mut self, consumed: usize, arrived: usize) {
+    pub(super) fn follow_failed_write(&mut self, consumed: usize, arrived: usize) {
         self.failed_pipeline_bytes = match self.failed_pipeline_bytes {
             0 => arrived,
             // Over TLS, the count includes the overhead of the records.
             bytes => bytes.saturating_sub(consumed).min(arrived),
         };
-        if self.failed_pipeline_bytes > 0 {
-            self.executor.continue_pipeline();
-        }
+        self.executor.continue_pipeline(self.failed_pipeline_bytes > 0);
     }
 
     /// Waits until the parked command is answered, and sends the reply.
     pub async fn wait(&mut self, stream: &mut Socket) -> Result<(), End> {
         let mut output = ReplyBuffer::default();
-        let missing = self.decoder.missing_bytes();
+        let (missing, had_failed) = (self.decoder.missing_bytes(), self.executor.has_failed_write());
         let (client, version) = (Arc::clone(&self.client), self.executor.session().version);
         let messages = async || match client.inbox() {
             Some(inbox) => inbox.arrives().await,
@@ -485,6 +495,10 @@ impl Connection {
                 client.open_inbox().take(&mut pushed, MESSAGE_BYTES_AT_ONCE);
                 self.connection_io.write(stream, &mut pushed).await?;
             }
+        }
+        if self.executor.has_failed_write() && !had_failed {
+            let buffered = self.connection_io.buffers.as_ref().map_or(0, |buffers| buffers.input.len());
+            self.follow_failed_write(0, buffered + stream.unread_bytes());
         }
         self.executor.until_logged().await;
         self.add_messages(&mut output);

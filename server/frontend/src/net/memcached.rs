@@ -154,6 +154,11 @@ impl Connection {
             let progress =
                 translator.encode(&buffers.input, replies.output.as_slice(), counters, buffers.output.bytes_mut());
             replies.give_back();
+            if let Progress::Done(answered) = progress
+                && self.executor.has_failed_write()
+            {
+                self.follow_failed_write(answered, buffers.input.len() - answered + stream.unread_bytes());
+            }
             self.connection_io.was_long = decoded.max(buffers.output.len()) > KEPT_BYTES_MAX;
             if !has_waited && !buffers.output.is_empty() && decoded + buffers.output.len() <= BATCHED_BYTES_MAX {
                 yield_to_ready_tasks().await;

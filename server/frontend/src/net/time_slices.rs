@@ -91,14 +91,19 @@ mod tests {
         const CLIENTS: usize = 5000;
         let served = Rc::new(RefCell::new(Vec::new()));
         let crowd = async {
+            for client in 0..CLIENTS {
+                let served = Rc::clone(&served);
+                spawn_local(async move {
+                    let (admit, admitted) = oneshot::channel();
+                    WAITING.with_borrow_mut(|waiting| waiting.push_back(admit));
+                    admitted.await.map(|()| served.borrow_mut().push(client))
+                });
+            }
+            while waiting() < CLIENTS {
+                tokio::task::yield_now().await;
+            }
             [1, 2 + SLICE_NS].into_iter().for_each(note_batch);
             assert!(is_crowded());
-            for client in 0..CLIENTS {
-                let (admit, admitted) = oneshot::channel();
-                WAITING.with_borrow_mut(|waiting| waiting.push_back(admit));
-                let served = Rc::clone(&served);
-                spawn_local(async move { admitted.await.map(|()| served.borrow_mut().push(client)) });
-            }
             let mut counts = vec![0];
             while served.borrow().len() < CLIENTS {
                 tokio::task::yield_now().await;
@@ -109,6 +114,6 @@ mod tests {
         let counts = LocalSet::new().run_until(crowd).await;
         assert!(counts.windows(2).all(|pair| pair[1] - pair[0] <= GROUP.1), "{counts:?}");
         assert!(!is_crowded() && waiting() == 0);
-        assert_eq!(served.borrow().last(), Some(&(CLIENTS - 1)));
+        assert!(served.borrow().is_sorted());
     }
 }

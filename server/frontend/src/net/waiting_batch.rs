@@ -6,6 +6,7 @@ use super::socket::Socket;
 use super::time_slices;
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{CommandBatch, Flags};
+use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow::{Break, Continue};
 use std::pin::{Pin, pin};
@@ -14,8 +15,30 @@ use std::time::Duration;
 use tokio::time::Sleep;
 
 /// How long reads wait after their client has closed the connection. It may have closed only its own direction, as
-/// `nc` does, and still read the replies.
-const CLOSED_WAIT: Duration = Duration::from_secs(1);
+/// `nc` does, and still read the replies. A failover takes less.
+const CLOSED_WAIT: Duration = Duration::from_secs(2);
+/// While more than so many batches of a core wait for that, as in a storm of reconnects, they wait only this long.
+const STORM: (usize, Duration) = (128, Duration::from_millis(20));
+
+thread_local! {
+    static CHECKS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The timer after which a socket is checked for its end.
+struct Check(Pin<Box<Sleep>>);
+
+impl Check {
+    fn new() -> Self {
+        CHECKS.set(CHECKS.get() + 1);
+        Self(Box::pin(tokio::time::sleep(if CHECKS.get() > STORM.0 { STORM.1 } else { CLOSED_WAIT })))
+    }
+}
+
+impl Drop for Check {
+    fn drop(&mut self) {
+        CHECKS.set(CHECKS.get().saturating_sub(1));
+    }
+}
 
 /// A batch that is being executed.
 pub(super) struct WaitingBatch<'a> {
@@ -25,7 +48,7 @@ pub(super) struct WaitingBatch<'a> {
     has_rest: bool,
     pub has_waited: bool,
     /// Set once the socket has further input, or its end.
-    check: Option<Pin<Box<Sleep>>>,
+    check: Option<Check>,
 }
 
 impl<'a> WaitingBatch<'a> {
@@ -64,7 +87,7 @@ impl<'a> WaitingBatch<'a> {
                 // An error is ignored here, since the next write reports it again.
                 let _ = connection_io.poll_send(stream, context);
                 if self.is_abandoned(stream, context) {
-                    return Poll::Ready(Break(Err(End::Lost)));
+                    return Poll::Ready(Break(Err(if connection_io.is_behind() { End::Closing } else { End::Lost })));
                 }
                 connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
             });
@@ -80,13 +103,7 @@ impl<'a> WaitingBatch<'a> {
         if self.check.is_none() && (self.has_rest || stream.tcp().poll_read_ready(context).is_pending()) {
             return false;
         }
-        while self
-            .check
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSED_WAIT)))
-            .as_mut()
-            .poll(context)
-            .is_ready()
-        {
+        while self.check.get_or_insert_with(Check::new).0.as_mut().poll(context).is_ready() {
             if stream.has_ended() && self.has_only_quick_reads() {
                 return true;
             }

@@ -79,8 +79,8 @@ unsafe extern "C-unwind" fn with_pattern(state: *mut ffi::lua_State) -> c_int {
     // SAFETY: the text is that of an argument, and is used before anything else happens.
     unsafe {
         let is_brief = ffi::lua_gethookcount(state) == brief::BRIEF_CHECK_INSTRUCTIONS as c_int;
-        let is_text = ffi::lua_type(state, 1) == ffi::LUA_TSTRING;
-        if is_brief && is_text && super::text(state, 1).len() > brief::MATCHED_BYTES_MAX {
+        let are_texts = [1, 2].iter().all(|at| ffi::lua_type(state, *at) == ffi::LUA_TSTRING);
+        if is_brief && are_texts && brief::may_match_for_long(super::text(state, 1).len(), super::text(state, 2)) {
             return go_on(state, Some(c"not enough memory"));
         }
         let is_too_deep = ffi::lua_type(state, 2) == ffi::LUA_TSTRING && is_too_deep(super::text(state, 2));

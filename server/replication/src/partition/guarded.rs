@@ -132,6 +132,10 @@ impl PartitionGuard<'_> {
 
 impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
+        if self.state.passes_to_offload {
+            self.state.passes_to_offload = false;
+            return;
+        }
         if self.state.keyspace.panic_mark() != 0 {
             self.state.update_quarantine();
         }
@@ -179,6 +183,7 @@ impl Partition {
             waiters: Waiters::within(env),
             lock_queue: Default::default(),
             offload_in_progress: false,
+            passes_to_offload: false,
             observers: Observers::default(),
             senders: VecDeque::new(),
             events: Vec::new(),

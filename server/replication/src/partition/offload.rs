@@ -173,7 +173,7 @@ impl Partition {
         let offload_state = self.offload_state();
         let summary = StateSummary::of(&guard);
         offload_state.aside.lock().summary = Some(summary);
-        guard.offload_in_progress = true;
+        (guard.offload_in_progress, guard.passes_to_offload) = (true, guard.role == Role::Solo);
         offload_state.under_way.store(true, Ordering::Release);
         drop(guard);
         OffloadedWork { partition: Arc::clone(self) }

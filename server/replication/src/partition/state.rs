@@ -75,6 +75,8 @@ pub struct PartitionState {
     pub(super) lock_queue: super::lock_queue::LockQueue,
     /// Whether offloaded work is unfinished: no blocked command is served before it is done.
     pub(super) offload_in_progress: bool,
+    /// Set while a solo partition's lock passes to an offload thread, whose work is atomic with what was done so far.
+    pub(super) passes_to_offload: bool,
     /// The observers of commands.
     pub observers: Observers,
     /// The seeds of this leader's latest entries, each with the sender of every sub-batch, if applying needs that.

@@ -188,6 +188,7 @@ fn decode(mut input: &[u8], bulk_bytes_max: u64, commands_max: usize) -> Result<
 
 /// Runs commands as a pipeline.
 async fn execute(call: &mut Call, batches: &[Batch<'_>], replies: &mut Replies) -> Result<(), Refusal> {
+    call.visit.executor.continue_pipeline(true);
     for commands @ (input, batch) in batches {
         let (mut at, scan) = (0, batch.iter(input).next().and_then(typed_scan::plain_scan));
         while at < batch.len() && !call.visit.executor.is_closing() {

@@ -126,11 +126,9 @@ impl Delays {
         let norms = Vec::from_iter(known.map(|(no, peer)| (*no, peer.delays.norm_ns())));
         for (no, peer) in &mut self.peers {
             let others = norms.iter().filter(|(other, _)| other != no).map(|(_, norm_ns)| *norm_ns);
-            let norm_ns = match others.clone().count() {
-                _ if planted(Bug::DelaysAreNotCompared) => 0,
-                0 => self.own.norm_ns(),
-                count => highest(others, count / 2),
-            };
+            // This node's own delays count, too: peers that are stopped whenever it is seem quick, and the others late.
+            let norm_ns = highest(others.clone(), others.count() / 2).max(self.own.norm_ns());
+            let norm_ns = if planted(Bug::DelaysAreNotCompared) { 0 } else { norm_ns };
             // The delays of a distant peer vary more.
             let (delay_ns, allowed_ns) = (peer.delays.sustained_ns(), norm_ns + peer.distance_ns());
             peer.suspicion_ns = threshold_ns.is_some_and(|it| delay_ns > allowed_ns + it).then_some(delay_ns);
@@ -149,6 +147,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// For each second, the suspects among peers that answer one quick probe and one with the given round trip.
+    /// Number 0 stands for the observer.
     fn suspects(peers: u32, seconds: u64, mut round_trips_ms: impl FnMut(u32, u64) -> [u64; 2]) -> Vec<Vec<u32>> {
         let mut delays = Delays::default();
         let each = |second: u64| {
@@ -158,6 +157,7 @@ mod tests {
                     delays.end_probe(NodeNo(no), Some(now_ns + round_trip_ms * MS));
                 }
             }
+            delays.own.record((round_trips_ms(0, second)[1] - 1) * MS);
             delays.end_second(Some(15 * MS), |_| true, 0);
             delays.peers.iter().filter(|(_, peer)| peer.suspicion_ns.is_some()).map(|(no, _)| no.0).collect()
         };
@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(paused.concat(), [0; 0]);
         let mut random = SplitMix::new(0);
         for late_percent in [5, 30, 60, 100] {
-            let noise = |_, _| [1, if random.below(100) < late_percent { random.below(80) as u64 } else { 1 }];
+            let noise = |_, _| [1, if random.below(100) < late_percent { 1 + random.below(80) as u64 } else { 1 }];
             let suspected = suspects(2, 3600, noise).concat().len();
             assert!(suspected <= 4, "{suspected} seconds of an hour, with {late_percent} % late");
         }

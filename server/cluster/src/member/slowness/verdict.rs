@@ -15,7 +15,7 @@ const DOUBLINGS_MAX: u32 = 8;
 const RELAPSE_NS: u64 = 600 * SECOND_NS;
 /// A core that uses this share of a CPU is late for its own work, which would make any node late.
 const BUSY_PERCENT: u64 = 60;
-/// On an overloaded machine less work has that effect, but not less than this.
+/// Less work has that effect on an overloaded machine, link or disk, but not less than this.
 const WORKING_PERCENT: u64 = 10;
 /// A node that is no longer suspected this soon after its verdict was late for the work that it has given away.
 const CURED_NS: u64 = 12 * SECOND_NS;
@@ -97,10 +97,10 @@ impl Verdict {
 
     fn judge(&mut self, evidence: &Evidence, delay_ns: u64, now_ns: u64, since_ms: UnixMs) {
         let (cause, percent) = (evidence.cause(delay_ns), evidence.cpu_percent);
-        if cause == SlowCause::Cpu && percent >= WORKING_PERCENT {
-            if percent >= BUSY_PERCENT {
-                return;
-            }
+        if cause == SlowCause::Cpu && percent >= BUSY_PERCENT {
+            return;
+        }
+        if percent >= WORKING_PERCENT {
             self.overload = Some((percent, now_ns + OVERLOAD_NS));
             if evidence.overloaded_percent.is_some_and(|other| 2 * percent >= other) {
                 return;
@@ -177,6 +177,14 @@ mod tests {
             of_second = second.update(&if is_at_first { idle } else { starved(25, of_first) }, second_ns, 0);
             assert_eq!((of_first.slow, of_second.slow), (None, None));
         }
+    }
+
+    #[test]
+    fn work_that_saturates_any_link_moves_once() {
+        let saturated = |other: Announcement| Evidence { timers_ns: 0, ..starved(20, other) };
+        let first = Verdict::default().update(&saturated(Announcement::default()), 0, 0);
+        assert_eq!(first.slow.map(|slow| slow.cause), Some(SlowCause::Network));
+        assert_eq!(Verdict::default().update(&saturated(first), 6 * SECOND_NS, 0).slow, None);
     }
 
     #[test]

@@ -227,16 +227,12 @@ impl Status {
     pub fn for_reader(topology: &Topology, mut cluster: ClusterStatus, names_keys: bool) -> Self {
         let protection = ProtectionStatus::take(topology, &mut cluster, names_keys);
         let slots = |partition| topology.slots.range_of(PartitionId(partition)).unwrap_or(SLOTS..SLOTS);
+        let loads = |id| cluster.load_reports.values().filter_map(move |it| Some(it.partitions.get(&id)?.percent));
         let partitions = topology.owners.iter().zip(0..).map(|(owners, partition)| PartitionStatus {
             partition,
             first_slot: slots(partition).start,
             last_slot: slots(partition).end - 1,
-            load_percent: cluster
-                .load_reports
-                .values()
-                .filter_map(|it| Some(it.partitions.get(&partition)?.percent))
-                .max()
-                .unwrap_or(0),
+            load_percent: loads(partition).max().unwrap_or(0),
             groups: cluster.groups.get(&partition).copied().unwrap_or(0),
             leader: owners.leader.map(|no| no.0),
             replicas: owners.replicas.iter().map(|no| no.0).collect(),

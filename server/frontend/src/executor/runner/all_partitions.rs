@@ -56,6 +56,12 @@ impl Runner {
         let mut has_migrated = false;
         loop {
             self.read_key_map();
+            let mut asked = (0..self.cached.map.partition_count()).map(PartitionId);
+            // Otherwise it would wait for the locks that the outage has left in other partitions.
+            let asks_all = needs_still_keys && !entry.is_scan() && !self.cached.map.is_single;
+            if asks_all && asked.any(|id| dispatcher.routes.is_down(id)) {
+                return Err(dispatcher.router.rejection(Failure::Down, 0));
+            }
             if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
                 drop(suspension.take());
                 suspension = dispatcher.placement.suspend_migration().await;

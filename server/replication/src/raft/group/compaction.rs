@@ -5,7 +5,7 @@
 //! absence costs no snapshot. Followers retain what their leader does, since each may be the next one. All that is
 //! working memory: beyond its allowance the log is compacted, and the replica gets a snapshot.
 
-use super::Group;
+use super::{Group, ReplicaProgress};
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
@@ -41,8 +41,8 @@ struct Needs {
     receiver: Option<u64>,
     followers: Option<u64>,
     absent: Option<u64>,
-    /// Whether a replica is on a slow node. Writers are then not throttled, even if it needs a snapshot for that.
-    has_slow_node: bool,
+    /// Whether the receiver is on a slow node, for which writers are not throttled.
+    is_receiver_slow: bool,
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
@@ -103,11 +103,15 @@ impl<RT: AsyncRuntime> Group<RT> {
             now_ns - at_ns < READER_GRACE_NS && others.iter().any(|one| one.matched < Some(*index))
         };
         retention.last_reader = reader.or(retention.last_reader.filter(is_installing));
-        let has_slow_node = others.iter().any(|one| self.host.avoided.is_slow(one.replica.node));
+        let is_slow = |one: &ReplicaProgress| self.host.avoided.is_slow(one.replica.node);
+        let is_receiver_slow = retention
+            .last_reader
+            .is_some_and(|(index, _)| others.iter().any(|one| one.matched < Some(index) && is_slow(one)));
         let (mut followers, mut absent) = (Vec::new(), Vec::new());
         for one in others {
             match one.matched {
-                Some(index) if self.acknowledged(one.replica) => followers.push(index),
+                // Writers wait for a slow follower no more than for an absent one.
+                Some(index) if self.acknowledged(one.replica) && !is_slow(&one) => followers.push(index),
                 matched if one.voter => absent.push(matched.unwrap_or(retention.term_start.1)),
                 _ => {}
             }
@@ -120,7 +124,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             receiver: retention.last_reader.map(|(index, _)| index).filter(is_kept),
             followers: followers.into_iter().filter(is_kept).min(),
             absent: absent.into_iter().filter(is_kept).min(),
-            has_slow_node,
+            is_receiver_slow,
         }
     }
 
@@ -132,18 +136,14 @@ impl<RT: AsyncRuntime> Group<RT> {
         let mut catching_up = needs.receiver.into_iter().chain(needs.followers).min();
         let mut bytes = claim(catching_up);
         retention.excess_since_ns = (bytes > allowance).then(|| retention.excess_since_ns.unwrap_or(now_ns));
-        if retention
-            .excess_since_ns
-            .take_if(|since_ns| now_ns - *since_ns > EXCESS_GRACE_NS || needs.has_slow_node)
-            .is_some()
-        {
+        let is_over = |since_ns: &mut u64| now_ns - *since_ns > EXCESS_GRACE_NS || needs.is_receiver_slow;
+        if retention.excess_since_ns.take_if(is_over).is_some() {
             (catching_up, bytes) = (None, 0);
         }
         footprint.catch_up_bytes.store(bytes, Relaxed);
         // The sender of a snapshot throttles writers by itself.
         let lags = budget.limit_bytes() != 0 && bytes > allowance / 2 && claim(needs.followers) > allowance / 2;
-        let throttles = (lags || bytes > allowance) && !needs.has_slow_node;
-        let rate = throttles.then(|| (2 * allowance.saturating_sub(bytes)).max(LAGGARD_RATE_MIN));
+        let rate = (lags || bytes > allowance).then(|| (2 * allowance.saturating_sub(bytes)).max(LAGGARD_RATE_MIN));
         self.host.throttle.limit_for_laggard(self.partition.id(), rate);
 
         let more = claim(needs.absent).saturating_sub(bytes);
