@@ -71,6 +71,7 @@ mod search_catalog;
 mod sentinel;
 mod settings;
 mod shutdowns;
+mod slow_nodes;
 mod soak;
 mod tls;
 mod together;

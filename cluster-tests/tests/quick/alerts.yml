@@ -149,3 +149,15 @@ tests:
         exp_samples:
           - {labels: '{alertname="LarderReplicaResyncing"}', value: 1}
           - {labels: '{alertname="LarderSnapshotsRestart"}', value: 1}
+
+  - name: a node that is slow for a moment wakes nobody
+    interval: 1m
+    input_series:
+      - {series: 'up{job="larder", instance="new"}', values: 1x100}
+      - {series: 'larder_node_slow{instance="new", cause="disk"}', values: 0x9 1x5 0x24 1x60}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 15m, exp_samples: []}
+      - expr: count by (alertname, cause) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples:
+          - {labels: '{alertname="LarderNodeSlow", cause="disk"}', value: 1}
