@@ -20,12 +20,14 @@ use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::AWAIT;
 use larder_engine::spec::blocking::is_null;
+use larder_engine::spec::key_positions::key_positions;
 use larder_engine::spec::table;
 use larder_keyspace::Scope;
 use larder_protocol::Args;
 use larder_replication::partition::BlockedCommand;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A command with its own copy of the arguments.
 struct Command {
@@ -100,7 +102,7 @@ impl Waits {
         }
     }
 
-    /// `None`, with nothing done, in single-partition mode.
+    /// `None`, with nothing done, if one partition has all its keys for good.
     async fn wait_across(&self, wait: &mut Wait) -> Result<Option<WaitResult>, Failure> {
         while let Err(failure) = self.resolve_each_argument(wait).await {
             match failure {
@@ -112,13 +114,20 @@ impl Waits {
         sample_distributed(&self.router, wait.wanted.batch(), std::iter::empty());
         let command = Command::read(wait.wanted.batch()).ok_or(Failure::Down)?;
         let stand_in = command.stand_in();
-        let keys = stand_in.keys();
+        let (keys, has_one_key) =
+            (stand_in.keys(), key_positions(command.spec.keys, command.words.get(0)).count() == 1);
         // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
         let probes = Shape::of(command.spec) != Shape::Streams;
         while !self.router.routes.is_single_partition() {
             let (map, mut partitions) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
             (0..keys.len())
                 .for_each(|number| partitions.entry(map.partition_of(keys.key(number))).or_default().push(number));
+            // Its key has only migrated. In its partition's own queue it gets the elements in order.
+            if has_one_key && map.migrations.is_empty() {
+                // This node's map may be about to change again.
+                (self.router.env.sleep)(Duration::from_millis(1)).await;
+                return Ok(None);
+            }
             let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
             // The queues also wait for locks, and keep the timeout.
             let ready = ready.or_else(|failure| if failure == Failure::Locked { Ok(None) } else { Err(failure) })?;
