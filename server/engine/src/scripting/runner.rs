@@ -176,7 +176,8 @@ impl<'c, 'k> Runner<'c, 'k> {
             () if self.has_left => Ending::LeftSlot,
             // On a core, the time of one run says little: the thread may have been preempted.
             () => {
-                Ending::Done { was_slow: self.pace.is_expensive() || !self.pace.is_on_core && self.pace.is_overdue() }
+                let was_long = self.pace.is_expensive() || self.pace.has_read_much();
+                Ending::Done { was_slow: was_long || !self.pace.is_on_core && self.pace.is_overdue() }
             }
         }
     }
@@ -482,6 +483,12 @@ impl Host for Runner<'_, '_> {
                 }
                 if !self.data(entry, args, reply) {
                     self.other(entry, args, reply);
+                }
+                self.pace.note_reply(reply.as_slice());
+                if self.pace.is_on_core && self.pace.has_read_much() {
+                    self.restart();
+                    reply.truncate(0);
+                    reply.error(AGAIN);
                 }
             }
             Err(text) => reply.error(text),
