@@ -12,6 +12,7 @@ use crate::process::Value;
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_cluster::reconciler::ReconcilerNode;
+use larder_engine::node::SlowCause;
 use larder_metadata::{MetadataCommand, MetadataError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,16 @@ enum Trouble {
     SlowDisk,
     /// The node is cordoned and then short of CPU, and must be avoided at once.
     Cordon,
+}
+
+impl Trouble {
+    fn cause(self) -> SlowCause {
+        match self {
+            Self::CpuQuota | Self::Cordon => SlowCause::Cpu,
+            Self::LossyLink | Self::LongerLink => SlowCause::Network,
+            Self::SlowDisk => SlowCause::Disk,
+        }
+    }
 }
 
 pub(super) async fn of_one_node(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
@@ -60,6 +71,12 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, index: usize, no: NodeNo
     judge.note(|| format!("p99 was {healthy:?}, and is {troubled:?}"));
     if troubled > 2 * healthy + ms(2) {
         judge.report(PROMISE, format!("{trouble:?} at node {no}: p99 elsewhere is {troubled:?}, and was {healthy:?}"));
+    }
+    for node in cluster.network.nodes().iter().filter(|_| trouble != Trouble::Cordon) {
+        let slow = node.member.slowness.slow_nodes();
+        if !slow.iter().map(|(no, slow)| (*no, slow.cause)).eq([(no, trouble.cause())]) {
+            judge.report("status names the slow node", format!("{trouble:?} at node {no} is shown as {slow:?}"));
+        }
     }
     cluster.network.set_lag(no, Lag::default());
     disk.iter().for_each(|disk| disk.set_slow(false));

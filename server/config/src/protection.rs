@@ -54,10 +54,7 @@ pub fn describe_mistake(word: &str, intent: &str) -> String {
         Some(prefix) => format!("the keys that begin with '{prefix}'"),
         None => "the key of that name".to_owned(),
     };
-    format!(
-        "'{word}' in {SETTING} protects only {effect}: did you mean '{intent}'? If not, write the character in \
-         question as \\xHH"
-    )
+    format!("'{word}' in {SETTING} protects only {effect}: did you mean '{intent}'?")
 }
 
 /// The word that [`parse`] reads as this pattern. It is safe between single quotes.

@@ -39,8 +39,17 @@ impl Series {
         self.seconds.truncate(if self.empty_seconds < EMPTY_SECONDS_MAX { HISTORY_SECONDS } else { 0 });
     }
 
-    pub fn sustained_ns(&self) -> u64 {
-        highest(self.seconds.iter().take(WINDOW_SECONDS).map(|(delay_ns, _)| *delay_ns), LATE_SECONDS - 1)
+    fn sustained_ns(&self) -> u64 {
+        self.reached_ns(LATE_SECONDS)
+    }
+
+    /// The delay that would explain a sustained one which a peer sees, whose seconds end at other times.
+    pub fn frequent_ns(&self) -> u64 {
+        self.reached_ns(LATE_SECONDS - 2)
+    }
+
+    fn reached_ns(&self, seconds: usize) -> u64 {
+        highest(self.seconds.iter().take(WINDOW_SECONDS).map(|(delay_ns, _)| *delay_ns), seconds - 1)
     }
 
     /// The 90th percentile of the usual seconds.

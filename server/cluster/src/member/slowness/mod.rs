@@ -93,8 +93,8 @@ impl Slowness {
         let others = state.announced.iter().filter(|(no, _)| **no != me);
         Evidence {
             opinions_ns: opinions.collect(),
-            timers_ns: state.delays.own.sustained_ns(),
-            disk_ns: state.disk.sustained_ns(),
+            timers_ns: state.delays.own.frequent_ns(),
+            disk_ns: state.disk.frequent_ns(),
             cpu_percent: state.cpu.front().zip(state.cpu.back()).map_or(0, cpu_percent),
             overloaded_percent: others.filter_map(|(_, (announced, ..))| announced.overloaded_percent).min(),
         }

@@ -35,7 +35,7 @@ pub(super) struct Announcement {
 pub(super) struct Evidence {
     /// For each peer that probes this node: the delay for which it suspects it, or 0.
     pub opinions_ns: Vec<u64>,
-    /// The sustained delays of this node's timers, and of its write-ahead log.
+    /// The frequent delays of this node's timers, and of its write-ahead log.
     pub timers_ns: u64,
     pub disk_ns: u64,
     /// The CPU use of the core that answers the probes.

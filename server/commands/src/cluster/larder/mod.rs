@@ -100,7 +100,7 @@ static CORDON: CommandSpec = CommandSpec {
 
 static UNCORDON: CommandSpec = CommandSpec {
     name: "uncordon",
-    summary: "End the cordon of a node, which gets its share of the leaderships back.",
+    summary: "End the cordon of a node, which may then lead and hold read leases again.",
     handler: Handler::Connection(&OnConnection(|context, args, reply| cordon(context, args, reply, false))),
     ..CORDON
 };
