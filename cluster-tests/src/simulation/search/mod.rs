@@ -119,7 +119,11 @@ impl Workload {
                 (pipeline.query, pipeline.is_impatient) = (Some(draw_query(&mut stream)), stream.below(2) == 0);
                 pipeline.is_atomic = self.spans_partitions && !pipeline.is_administrative() && stream.below(12) == 0;
             }
-            _ = self.send(pipeline, stream.below(u64::MAX)).await;
+            let sent = self.send(pipeline, stream.below(u64::MAX)).await;
+            // In an outage searches fail at once, and an application backs off.
+            if sent.is_err_and(|reason| reason.contains("CLUSTERDOWN")) {
+                sleep(ms(1_000)).await;
+            }
         }
     }
 
