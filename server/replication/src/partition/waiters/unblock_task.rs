@@ -262,7 +262,8 @@ fn choose_attempts(state: &mut PartitionState, now: UnixMs) -> Vec<u64> {
             }
         }
     }
-    for awaited in touched {
+    // After a failover, thousands of commands name the same key.
+    for awaited in BTreeSet::from_iter(touched) {
         for worth in state.waiters.lines(&awaited) {
             // Each command takes at least one element.
             let mut left = state.worth_of(&awaited, worth, now);
