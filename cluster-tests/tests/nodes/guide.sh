@@ -145,6 +145,10 @@ prepare() {
         serve
         serve --port 6380 --join 127.0.0.1:16379
         ;;
+    "Cordoning a node")
+        serve
+        for port in 6380 6381; do serve --port "$port" --join 127.0.0.1:16379; done
+        ;;
     "Replacing a dead node")
         serve
         for port in 6380 6381; do serve --port "$port" --join 127.0.0.1:16379; done
