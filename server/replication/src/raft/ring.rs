@@ -17,6 +17,8 @@ const COPIED_BYTES_MAX: usize = CHUNK_BYTES / 8;
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     chunks: VecDeque<BytesMut>,
+    /// The position that [`Ring::abandon_pinned`] has checked last.
+    checked: usize,
 }
 
 impl Ring {
@@ -34,9 +36,20 @@ impl Ring {
     }
 
     fn next_chunk(&mut self) -> &mut BytesMut {
+        self.abandon_pinned();
         let oldest = self.chunks.pop_front_if(|oldest| oldest.try_reclaim(CHUNK_BYTES));
         let next = oldest.unwrap_or_else(|| BytesMut::with_capacity(CHUNK_BYTES));
         self.chunks.push_back_mut(next)
+    }
+
+    /// Checks one chunk. If that is free, those in use before it are held by something that outlasts the log's entries,
+    /// such as a checkpoint on a hanging disk. They are left to it, since they would keep all others from being reused.
+    fn abandon_pinned(&mut self) {
+        self.checked = if (1..self.chunks.len()).contains(&(2 * self.checked)) { 2 * self.checked } else { 1 };
+        let mut is_free = |at: usize| self.chunks.get_mut(at).is_some_and(|chunk| chunk.try_reclaim(CHUNK_BYTES));
+        if !is_free(0) && is_free(self.checked) {
+            self.chunks.drain(..self.checked);
+        }
     }
 
     /// Frees chunks that no entry uses, the oldest first, while there are more than `bytes` in all.
@@ -93,6 +106,18 @@ mod tests {
             keep(&mut ring, &[2; COPIED_BYTES_MAX]);
         }
         assert_eq!(first, &b"first"[..]);
+    }
+
+    #[test]
+    fn chunks_that_stay_in_use_do_not_stop_the_reuse_of_later_ones() {
+        let (mut ring, mut log) = (Ring::default(), VecDeque::new());
+        let pinned: Vec<_> = (0..40).map(|_| keep(&mut ring, &[1; COPIED_BYTES_MAX])).collect();
+        for _ in 0..10_000 {
+            log.push_back(keep(&mut ring, &[2; COPIED_BYTES_MAX]));
+            log.drain(..log.len().saturating_sub(80));
+        }
+        assert!(ring.chunks.len() <= 30, "{} chunks", ring.chunks.len());
+        assert!(pinned.iter().all(|batch| batch[..] == [1; COPIED_BYTES_MAX]));
     }
 
     #[test]
