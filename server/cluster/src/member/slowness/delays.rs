@@ -78,6 +78,8 @@ struct Peer {
     delays: Series,
     /// The boot time of the probe in flight.
     asked_ns: Option<u64>,
+    /// Whether a probe has outlasted [`HANG_NS`], and none has been answered since.
+    hangs: bool,
     /// Its sustained delay, if it is suspected.
     suspicion_ns: Option<u64>,
 }
@@ -117,6 +119,7 @@ impl Delays {
             let round_trip_ns = answered_ns.saturating_sub(asked_ns);
             peer.shortest_ns = Some(peer.shortest_ns.map_or(round_trip_ns, |shortest| shortest.min(round_trip_ns)));
             peer.delays.record(round_trip_ns - peer.distance_ns());
+            peer.hangs = false;
         }
     }
 
@@ -126,7 +129,8 @@ impl Delays {
         self.own.end_second();
         for peer in self.peers.values_mut() {
             let age_ns = peer.asked_ns.map(|asked_ns| now_ns.saturating_sub(asked_ns));
-            if let Some(age_ns) = age_ns.filter(|age_ns| *age_ns < HANG_NS && peer.shortest_ns.is_some()) {
+            peer.hangs |= age_ns.is_some_and(|age_ns| age_ns >= HANG_NS);
+            if let Some(age_ns) = age_ns.filter(|_| !peer.hangs && peer.shortest_ns.is_some()) {
                 peer.delays.record(age_ns.saturating_sub(peer.distance_ns()));
             }
             peer.delays.end_second();
@@ -192,6 +196,21 @@ mod tests {
             _ => [1, 1],
         });
         assert_eq!((all[..14].concat(), &all[19]), (vec![], &vec![2]));
+    }
+
+    #[test]
+    fn a_peer_that_hangs_while_probes_time_out_is_no_suspect() {
+        let (mut delays, no) = (Delays::default(), NodeNo(1));
+        for second in 0..60 {
+            let now_ns = second * 1000 * MS;
+            delays.ask(no, Incarnation(1), now_ns);
+            let is_answered = !(10..50).contains(&second);
+            if is_answered || second % 5 == 4 {
+                delays.end_probe(no, is_answered.then_some(now_ns + MS));
+            }
+            delays.end_second(Some(15 * MS), |_| true, now_ns + 900 * MS);
+            assert!(delays.peers[&no].suspicion_ns.is_none(), "in second {second}");
+        }
     }
 
     #[test]
