@@ -49,6 +49,9 @@ const LOG_THROTTLE_DIVISOR: usize = 4;
 const BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Interval at which a pause between parts checks whether a checkpoint is waiting for the snapshot reader.
 const PAUSE_STEP: Duration = Duration::from_millis(100);
+/// How long the probe before a snapshot may take. One that a cut has lost must not delay the snapshot for long: until
+/// then, the node holds the keys twice that migrate out of its stale replica.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long one part may take to be acknowledged.
 pub(super) const PART_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -579,7 +582,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         // The log is retained while the reader is open, so it must not stay open for a node that hangs.
         if !std::mem::take(&mut self.has_answered_probe) && !self.group()?.acknowledged(self.address.to) {
             drop(items);
-            match select(pin!(cancel), pin!(self.probe(PART_TIMEOUT))).await {
+            match select(pin!(cancel), pin!(self.probe(PROBE_TIMEOUT))).await {
                 Either::Left((closed, _)) => return Err(closed.into()),
                 Either::Right((answer, _)) => answer?,
             }
