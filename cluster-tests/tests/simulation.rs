@@ -97,6 +97,12 @@ fn a_full_cache_serves_through_trouble_at_one_node() {
 }
 
 #[test]
+fn one_redirect_suffices_in_planned_changes() {
+    let report = run(0..4, Focus::on(&[Feature::LowLoad], &[Fault::PlannedChanges]));
+    assert!(counted(&report, "redirects that cluster clients have followed") > 100);
+}
+
+#[test]
 fn a_slow_node_slows_nobody_else() {
     let mut report = run(0..3, Focus::on(&[Feature::LowLoad], &[Fault::SlowNode]));
     report.take(run(0..3, Focus::on(&[Feature::Sharded, Feature::Wal, Feature::LowLoad], &[Fault::SlowNode])));

@@ -48,8 +48,12 @@ auth:
   # A Secret with the key users.acl, an ACL file. It owns the users: a rollout deletes those that it lacks.
   usersSecret: ""
 
+# Whether cluster clients see a replica of each master, at port 7380. Redisson and reads from replicas need it.
+replicaPort: false
+
 sentinel:
-  # Whether nodes answer clients that are configured for Redis Sentinel at port 26379.
+  # Whether nodes answer clients that are configured for Redis Sentinel at port 26379. Also set
+  # config.sentinel-replica-role to slave, unless clients that check a server's role use port 6379 of the Service.
   enabled: false
   # Whether that port needs a password, which is not that of the data.
   password: false

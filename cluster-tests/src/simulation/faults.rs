@@ -6,7 +6,9 @@ use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, full_cache, operator, outages, panics, power, restarts, saved_keys, slowness, timed};
+use super::{
+    absences, cluster_clients, full_cache, operator, outages, panics, power, restarts, saved_keys, slowness, timed,
+};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -139,6 +141,8 @@ factors! {
         EvenDelays: "even-delays", 5;
         /// Partitions lose their majority. Their commands must fail at once, and work soon after its return.
         LostMajority: "lost-majority", 10;
+        /// Leaders and the mode change, and nodes join, restart and are drained, while cluster clients follow MOVED.
+        PlannedChanges: "planned-changes", 10;
     }
 }
 
@@ -180,6 +184,7 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::SlowNode,
     Fault::EvenDelays,
     Fault::LostMajority,
+    Fault::PlannedChanges,
 ];
 
 /// Scenarios that bound how long commands take.
@@ -328,6 +333,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::SlowNode => slowness::of_one_node(cluster, index, no).await,
         Fault::EvenDelays => slowness::even_delays(cluster, index, no).await,
         Fault::LostMajority => outages::fail_fast(cluster).await,
+        Fault::PlannedChanges => cluster_clients::planned_changes(cluster).await,
         Fault::Storm => storm(cluster, plan),
     }
 }

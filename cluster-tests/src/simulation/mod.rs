@@ -14,6 +14,7 @@ mod bank;
 mod caches;
 mod client;
 mod cluster;
+mod cluster_clients;
 mod commands;
 mod coverage;
 mod disk;

@@ -134,7 +134,7 @@ pub async fn start(
         token,
         resumes: disk.as_ref().map(|(inspection, _)| inspection.resumes()).unwrap_or_default(),
         client: address(6379),
-        cluster_address: address(7379),
+        cluster_address: address(20_000 + identity.port),
         peer: address(identity.port),
         weight: 1 << 30,
         zone: identity.port.checked_rem(settings.zones).map(|zone| zone.to_string()),

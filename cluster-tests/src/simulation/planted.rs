@@ -157,6 +157,10 @@ pub const COMMON: &[Row] = &[
     (Bug::OutageIsIgnored, &[LowLoad], &[LostMajority]),
     (Bug::OwnPauseIsOutage, &[LowLoad], &[LostMajority]),
     (Bug::WriteFollowsFailure, &[Sharded, LowLoad], &[LostMajority]),
+    (Bug::FormerMasterRedirects, &[LowLoad], &[PlannedChanges]),
+    (Bug::ServedOvertakesRedirected, &[LowLoad], &[PlannedChanges]),
+    (Bug::SlotsFollowLeaders, &[LowLoad], &[PlannedChanges]),
+    (Bug::LeadersStayAway, &[LowLoad], &[PlannedChanges]),
     (Bug::ScanNeverRestarts, &[Migrations, LowLoad], &[MetadataElection]),
 ];
 

@@ -37,7 +37,9 @@ impl Shape {
             Some(nodes) => (nodes, 12),
             None => draw_size(factors),
         };
-        let is_quiet = [OUTAGES, DELAYS, &[Fault::Failover, Fault::FullCache]].iter().any(|it| factors.has_any(it));
+        let is_quiet = [OUTAGES, DELAYS, &[Fault::Failover, Fault::FullCache, Fault::PlannedChanges]]
+            .iter()
+            .any(|it| factors.has_any(it));
         let conditions = match below(3) {
             _ if is_quiet => NetworkConditions::FAIR,
             0 => NetworkConditions::FAIR,
@@ -141,7 +143,7 @@ fn draw_size(factors: Factors) -> (usize, u16) {
         () if factors.has_any(&[Fault::Failover]) => (3, 12),
         () if factors.has_any(&[Fault::FullCache]) && is_sharded && chance(500) => (5, 5),
         () if factors.has_any(DELAYS) && is_sharded && chance(700) => (5, 5),
-        () if factors.has_any(DELAYS) => (3, 3),
+        () if factors.has_any(DELAYS) || factors.has_any(&[Fault::PlannedChanges]) => (3, 3),
         () if factors.has_any(FULL_CACHES) => (3, 1 + u64::from(is_sharded) + below(2)),
         () if factors.has_any(&[Fault::Absence]) => (3 + u64::from(chance(300)), 3 + below(2)),
         () if factors.has_any(OUTAGES) => ([3, 4, 4, 5, 5, 7][below(6) as usize], 4 + below(5)),

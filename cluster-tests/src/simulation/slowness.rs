@@ -124,7 +124,7 @@ pub(super) fn cordon_for_a_while(cluster: &Arc<Cluster>, no: NodeNo) {
     });
 }
 
-async fn set_cordoned(cluster: &Cluster, no: NodeNo, cordoned: bool) {
+pub(super) async fn set_cordoned(cluster: &Cluster, no: NodeNo, cordoned: bool) {
     while let Err(error) = cluster.metadata.propose(None, MetadataCommand::SetCordoned { no, cordoned }).await
         && !matches!(error, MetadataError::Refused(_))
     {

@@ -83,6 +83,7 @@ counters! {
     resync_interrupted: "resyncs interrupted after stale items were discarded",
     coordinated_checkpoint: "coordinated checkpoints",
     slow_node: "nodes that were avoided and got their work back",
+    redirect: "redirects that cluster clients have followed",
     failover: "failovers",
     failover_ms: "milliseconds that they took",
     messages: "messages",

@@ -273,6 +273,11 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         features(&[Feature::PreviousLevel]),
         "the last release neither avoids nodes nor announces a lost majority",
     ),
+    (
+        faults(&[Fault::PlannedChanges]),
+        features(&[Feature::PreviousLevel, Feature::Migrations, Feature::MemoryLimit, Feature::EarlyRepair]),
+        "this scenario checks that only its own changes move slots, and that no command fails",
+    ),
     (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),
     (
         faults(&[Fault::SlowNode, Fault::LostMajority]),

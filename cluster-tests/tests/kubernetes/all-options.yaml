@@ -8,6 +8,7 @@ config:
   tracking-table-max-keys: 20000000
   key-prefix-delimiter: '"'
 auth: {httpToken: true, existingSecret: mine, operatorSecret: operator, usersSecret: mine}
+replicaPort: true
 sentinel: {enabled: true, password: true}
 tls: {enabled: true, issuerRef: {name: ca, kind: ClusterIssuer}, authClients: optional}
 persistence: {size: 1Gi, storageClass: fast, appendonly: true}

@@ -4,6 +4,7 @@
 //! registry is not available, the test says so and passes; with `LARDER_COMPAT=required`, as in `.ci/run`, it fails.
 //! Packages come from the lock files that `compat/lock` writes.
 
+mod go;
 mod migration;
 mod oldest;
 mod package_django;

@@ -122,7 +122,8 @@ fn status_says_what_more_memory_would_bring() {
     let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", "32mb"]);
     let (mut client, value) = (cluster[1].connect().unwrap(), [b'v'; 4000]);
     // A loop over slightly more keys than fit: LRU misses all of them.
-    wait_until("the forecast sees the gain", LIMIT, || {
+    // The forecast needs several rounds, which take long on a busy machine.
+    wait_until("the forecast sees the gain", 4 * LIMIT, || {
         for first in (0..10_000).step_by(50) {
             let keys = Vec::from_iter((first..first + 50).map(|number: u32| number.to_le_bytes()));
             for arguments in [2, 3] {

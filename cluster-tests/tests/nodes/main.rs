@@ -12,6 +12,7 @@ mod changes;
 mod chart_scripts;
 mod check;
 mod client_handoff;
+mod cluster_clients;
 mod compare;
 mod compat;
 mod compression;

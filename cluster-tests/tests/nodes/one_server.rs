@@ -121,8 +121,11 @@ fn scripts_and_transactions_read_at_a_replica() {
     let connect = |node: usize| {
         Client::connect(SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster), LIMIT).unwrap()
     };
-    let mut replica =
-        (0..3).map(connect).find_map(|mut it| is_moved(&it.words("GET k").unwrap()).then_some(it)).unwrap();
+    cluster.wait_balanced();
+    let (mut replica, _) = wait_until("a node redirects", LIMIT, || {
+        let redirects = |mut it: Client| is_moved(&it.words("GET k").unwrap()).then_some(it);
+        (0..3).map(connect).find_map(redirects).ok_or("all serve the slot, which has just moved")
+    });
     let (reads, writes) = ("return(redis.call('get',KEYS[1])) 1 k", "return(redis.call('del',KEYS[1])) 1 k");
     assert!(is_moved(&replica.words("FCALL get 1 k").unwrap()));
     replica.words("READONLY").unwrap();

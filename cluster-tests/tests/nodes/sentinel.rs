@@ -127,8 +127,9 @@ fn another_node_is_named_before_a_stop_and_at_a_drain() {
 
 #[test]
 fn replicas_report_their_role_if_that_is_asked_for() {
-    let cluster = Cluster::start(3, &["--partitions", "3", "--sentinel-replica-role", "slave"]);
+    let mut cluster = Cluster::start(3, &["--partitions", "3", "--sentinel-replica-role", "slave"]);
     let master = agreed(&cluster, &[0, 1, 2], LIMIT);
+    others(master).into_iter().for_each(|node| await_replicas(&cluster, node));
     let mut client = cluster[master].connect().unwrap();
     assert_eq!(client.words("ROLE").unwrap().elements()[0].text(), "master");
     assert!(client.say("INFO replication").contains("role:master"));
@@ -138,6 +139,40 @@ fn replicas_report_their_role_if_that_is_asked_for() {
     assert!(client.say("INFO replication").contains(&expected));
     assert!(client.say("HELLO").contains("role replica"));
     assert_eq!(client.say("SET k v"), "OK");
+
+    let mut clients = others(master).map(|node| (node, Client::connect(cluster[node].address(), LIMIT).unwrap()));
+    clients.iter_mut().for_each(|(_, client)| assert!(client.say("ROLE").starts_with("slave")));
+    cluster[master].kill();
+    let promoted = agreed(&cluster, &others(master), LIMIT);
+    for (node, client) in &mut clients {
+        match *node == promoted {
+            true => assert_eq!(client.read().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof),
+            false => assert_eq!(client.say("ROLE"), format!("slave {} connected 0", at(&cluster, promoted))),
+        }
+    }
+}
+
+#[test]
+fn the_sentinel_port_accepts_handshakes_and_status_advises_on_roles() {
+    let (cluster, address) = with_sentinel_port(&[]);
+    let (mut client, mut application) = (Client::connect(address, LIMIT).unwrap(), cluster[0].connect().unwrap());
+    client.say("HELLO 3");
+    for command in ["TRACKING ON OPTIN", "TRACKING ON BCAST", "NO-EVICT ON", "NO-TOUCH ON", "SETINFO LIB-NAME SE.Redis"]
+    {
+        assert_eq!(client.say(&format!("CLIENT {command}")), "OK");
+    }
+    assert!(client.say("CLIENT TRACKING ON REDIRECT 1").starts_with("ERR The client ID"));
+    assert_eq!([application.say("AUTH data"), application.say("SET secret 1")], ["OK", "OK"]);
+    assert_eq!(client.say("SENTINEL GET-MASTER-ADDR-BY-NAME shop"), at(&cluster, 0), "no key is announced before it");
+    let mut until_advised = |is_wanted: bool| {
+        application.say(if is_wanted { "PING" } else { "CONFIG SET sentinel-replica-role slave" });
+        wait_until("status follows", LIMIT, || {
+            let status = application.say("LARDER STATUS");
+            if status.contains("SET sentinel-replica-role slave") == is_wanted { Ok(()) } else { Err(status) }
+        });
+    };
+    until_advised(true);
+    until_advised(false);
 }
 
 /// A node with a password for its data, and the address of its Sentinel port.

@@ -67,6 +67,9 @@ imagePullSecrets:
 {{- define "larder.clientPorts" -}}
 client: 6379
 cluster: 7379
+{{- if .Values.replicaPort }}
+replica: 7380
+{{- end }}
 {{- if .Values.sentinel.enabled }}
 sentinel: 26379
 {{- end }}
@@ -101,6 +104,7 @@ sentinel: 26379
   "maxmemory" "maxmemory"
   "persistence" "appendonly data-dir dir"
   "replicaCount" "join"
+  "replicaPort" "replica-port advertise-replica"
   "sentinel" "sentinel-port sentinel-password advertise-sentinel"
   "service" "bind port cluster-port peer-port http-port tls-port advertise-client advertise-cluster advertise-peer"
   "tls" "tls-cert-file tls-key-file tls-ca-cert-file tls-required tls-auth-clients tls-cluster"
@@ -122,6 +126,9 @@ sentinel: 26379
 {{- $_ = set $settings "protected-mode" .Values.auth.enabled -}}
 {{- if and (not .Values.persistence.enabled) (not (hasKey .Values.config "save")) -}}
   {{- $_ = set $settings "save" "" -}}
+{{- end -}}
+{{- if .Values.replicaPort -}}
+  {{- $_ = set $settings "replica-port" 7380 -}}
 {{- end -}}
 {{- if .Values.sentinel.enabled -}}
   {{- $_ = set $settings "sentinel-port" 26379 -}}

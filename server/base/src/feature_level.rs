@@ -118,6 +118,8 @@ impl FeatureLevel {
     pub const REPLY_LIMITS: Self = Self(5);
     /// Nodes probe each other's delay, and may be judged slow or be cordoned.
     pub const AVOIDED_NODES: Self = Self(5);
+    /// The metadata group keeps the masters and replicas that cluster clients see.
+    pub const SHARDS: Self = Self(5);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.

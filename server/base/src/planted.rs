@@ -35,6 +35,14 @@ bugs! {
     LeaseBeforeOwnEntry: "lease-before-own-entry",
     /// A lease lasts much longer than followers wait before they elect.
     LeaseTooLong: "lease-too-long",
+    /// A node redirects as soon as it learns that a slot has moved.
+    FormerMasterRedirects: "former-master-redirects",
+    /// The new master of a slot serves the rest of a pipeline whose beginning it has redirected.
+    ServedOvertakesRedirected: "served-overtakes-redirected",
+    /// Slots move to whichever node leads their partition.
+    SlotsFollowLeaders: "slots-follow-leaders",
+    /// Leaderships are balanced without regard to the masters.
+    LeadersStayAway: "leaders-stay-away",
     /// Followers answer reads.
     FollowerReads: "follower-reads",
     /// A partition whose keys were merged into another answers from its emptied keyspace.

@@ -3,6 +3,7 @@
 
 use crate::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use crate::layout::SlotMap;
+use crate::shards::{FormerMasters, Shards};
 use std::fmt;
 
 /// The default distance of the peer port from the client port.
@@ -70,6 +71,8 @@ pub struct NodeInfo {
     pub client: HostPort,
     /// Advertised cluster address.
     pub cluster: HostPort,
+    /// Advertised address of its replica port, if it has one.
+    pub replica: Option<HostPort>,
     /// Advertised peer address.
     pub peer: HostPort,
     pub state: NodeState,
@@ -96,7 +99,7 @@ pub struct Owners {
 }
 
 /// The cluster at one moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Topology {
     /// Grows with every change of placement or nodes.
     pub epoch: u64,
@@ -107,8 +110,12 @@ pub struct Topology {
     /// By partition.
     pub owners: Vec<Owners>,
     pub slots: SlotMap,
-    /// Whether all slots are in one partition, for which every node forwards commands on the cluster port.
+    /// Whether the first partition has the keys of all slots.
     pub is_single_log: bool,
+    /// What cluster clients are shown. Every partition has a master here.
+    pub shards: Shards,
+    /// The masters of the last minute, the oldest first.
+    pub former: Vec<FormerMasters>,
 }
 
 impl Topology {

@@ -202,6 +202,7 @@ pub(crate) fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecor
         state: NodeState::Up,
         client: nowhere(),
         cluster: nowhere(),
+        replica: None,
         peer: nowhere(),
         weight,
         zone,

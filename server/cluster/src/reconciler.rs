@@ -29,6 +29,7 @@ mod generations;
 mod leaderships;
 mod nodes;
 mod repair;
+pub(crate) mod shards;
 #[cfg(test)]
 mod tests;
 
@@ -88,6 +89,18 @@ pub trait ReconcilerNode: Send + Sync + 'static {
 
     /// Whether a node is slow or cordoned, so that it leads only where no other can.
     fn is_avoided(&self, no: NodeNo) -> bool;
+
+    /// Whether a node is judged slow.
+    fn is_slow(&self, no: NodeNo) -> bool;
+
+    /// How long a node has left a probe unanswered.
+    fn unanswered_for_ns(&self, no: NodeNo) -> u64;
+
+    /// By partition, the node that cluster clients see as its master.
+    fn shown_masters(&self) -> Vec<NodeNo>;
+
+    /// Whether some node may still redirect clients to this one.
+    fn is_redirected_to(&self, no: NodeNo) -> bool;
 
     /// Whether this node has a write-ahead log, so that acknowledged writes must survive a crash of all nodes.
     fn has_wal(&self) -> bool;
@@ -347,12 +360,13 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         None => return Err("the partition has no leader".into()),
     };
     // The replica that leads next, if the leader has to be replaced: preferably one that can be reached.
+    let is_master = |no| state.shards.masters.get(id.index()).is_some_and(|master| master.node == no);
     let heir = |replicas: &BTreeSet<ReplicaId>| {
         replicas
             .iter()
             .copied()
             .filter(|replica| voters.contains(replica))
-            .min_by_key(|replica| (!is_here(&**node, replica.node), node.is_avoided(replica.node)))
+            .min_by_key(|it| (!is_here(&**node, it.node), node.is_avoided(it.node), !is_master(it.node)))
     };
     let leader = record.replicas().find(|replica| replica.node == leader_node && !state.is_dead(record, *replica));
     let Some(leader) = leader else { return Err("the leader is not among the voters on record".into()) };

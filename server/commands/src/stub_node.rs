@@ -74,6 +74,7 @@ pub fn node_info(no: u32) -> NodeInfo {
         incarnation: Incarnation(1),
         client: address(6378),
         cluster: address(7378),
+        replica: None,
         peer: address(16378),
         state: NodeState::Up,
         zone: None,
@@ -84,14 +85,16 @@ pub fn node_info(no: u32) -> NodeInfo {
 
 pub fn topology(nodes: u32, leaders: &[u32]) -> Topology {
     let owners = leaders.iter().map(|no| Owners { leader: Some(NodeNo(*no)), replicas: vec![NodeNo(*no)] });
-    Topology {
+    let mut topology = Topology {
         epoch: 3,
         me: NodeNo(1),
         nodes: (1..=nodes).map(node_info).collect(),
         owners: owners.collect(),
         slots: larder_base::layout::SlotMap::new(leaders.len() as u16),
-        is_single_log: false,
-    }
+        ..Topology::default()
+    };
+    topology.complete_masters(&|_| false);
+    topology
 }
 
 impl StubNode {

@@ -164,6 +164,7 @@ pub fn part_of_limit(bytes: NonZeroU32, some: usize, all: usize) -> NonZeroU32 {
 pub struct RoutedBatch {
     pub partition: Arc<Partition>,
     pub batch: EncodedBatch,
+    /// A script from a cluster client reaches only the keys of that port's slots.
     pub port: PortKind,
     /// Whether its commands are atomic, so that they must not be divided among partitions.
     pub whole: bool,
@@ -262,8 +263,6 @@ impl Delivery {
 /// Why there are no replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// This other node leads the partition; the client must go there.
-    Elsewhere(NodeNo),
     /// No leader was found in time.
     Down,
     /// The command was for a given partition, whose keys have moved meanwhile.

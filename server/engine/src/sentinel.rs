@@ -9,6 +9,7 @@ use larder_base::topology::HostPort;
 use larder_config::{Settings, setting};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// After this time without a report, a node counts as down.
 pub const DOWN_AFTER_MS: u64 = 1200;
@@ -20,12 +21,14 @@ pub const NAME_BYTES_MAX: usize = 128;
 pub const SUBSCRIPTIONS_MAX: usize = 32;
 /// Longest command on the Sentinel port.
 pub const COMMAND_BYTES_MAX: usize = 2048;
+/// The channel on which StackExchange.Redis listens for a change of roles or slots, at every server.
+pub const RECONFIGURE_CHANNEL: &str = "__Booksleeve_MasterChanged";
 /// How many of the master names that clients have asked for are remembered.
 const NAMES_MAX: usize = 32;
 
 /// The commands of the Sentinel port, besides SENTINEL. None of them reveals or changes data, settings or other
 /// connections.
-const COMMANDS: [&str; 15] = [
+const COMMANDS: [&str; 21] = [
     "auth",
     "hello",
     "quit",
@@ -41,6 +44,12 @@ const COMMANDS: [&str; 15] = [
     "client|getname",
     "client|setname",
     "client|setinfo",
+    "client|info",
+    "client|capa",
+    "client|reply",
+    "client|tracking",
+    "client|no-evict",
+    "client|no-touch",
 ];
 
 /// Whether the Sentinel port has the command with this full name.
@@ -100,7 +109,7 @@ impl View {
     pub fn sentinels(&self, port: PortKind) -> impl Iterator<Item = (&Instance, &HostPort)> {
         self.nodes.iter().filter(|node| node.no != self.me).filter_map(move |node| match port {
             PortKind::Sentinel => Some((node, node.sentinel.as_ref()?)),
-            PortKind::Client | PortKind::Cluster => Some((node, &node.client)),
+            PortKind::Client | PortKind::Cluster | PortKind::Replica => Some((node, &node.client)),
         })
     }
 }
@@ -111,6 +120,10 @@ pub struct Sentinel {
     view: RwLock<Arc<View>>,
     /// The master names that clients have asked for, the latest first.
     names: Mutex<Vec<String>>,
+    /// The client address of the node that was named last, unless that is this one.
+    other_master: Mutex<Option<HostPort>>,
+    /// Whether a client has used this Sentinel that tells the master from the replicas by their roles.
+    pub has_role_reader: AtomicBool,
 }
 
 impl Sentinel {
@@ -121,7 +134,16 @@ impl Sentinel {
     }
 
     pub fn set_view(&self, view: Arc<View>) {
+        // Between two named nodes the roles stay. Otherwise every node would call itself the master for a moment.
+        if let Some(master) = view.master() {
+            *self.other_master.lock() = (master.no != view.me).then(|| master.client.clone());
+        }
         *self.view.write() = view;
+    }
+
+    /// Whether another node was named last.
+    pub fn is_replica(&self) -> bool {
+        self.other_master.lock().is_some()
     }
 
     /// Remembers a master name: clients ignore events that do not carry the one that they use. Events are words with
@@ -154,11 +176,12 @@ impl Sentinel {
 
 /// The named node's address, if this node is to report itself as its replica in ROLE and INFO.
 pub fn reported_master(sentinel: &Sentinel, settings: &Settings) -> Option<HostPort> {
-    if settings.get(setting!("sentinel-replica-role")) != "slave" {
-        return None;
-    }
-    let view = sentinel.view();
-    view.master().filter(|master| master.no != view.me).map(|master| master.client.clone())
+    reports_roles(settings).then(|| sentinel.other_master.lock().clone())?
+}
+
+/// Whether only the named node calls itself the master.
+pub fn reports_roles(settings: &Settings) -> bool {
+    settings.get(setting!("sentinel-replica-role")) == "slave"
 }
 
 #[cfg(test)]

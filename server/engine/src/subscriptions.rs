@@ -1,6 +1,6 @@
 //! The pub/sub subscriptions of this node's clients, and local delivery.
 
-use crate::bus::message::{BusMessage, Message, Topic};
+use crate::bus::message::{BusMessage, KeySlot, Message, Topic};
 use crate::bus::peers::{BusPeers, PendingAcks};
 use crate::client::Client;
 use crate::client::inbox::{Frame, SharedMessage, is_short};
@@ -156,8 +156,10 @@ impl Subscriptions {
             .filter(|(pattern, _)| message.topic == Topic::Channel && glob::matches(pattern, message.channel));
         let matching: SmallVec<[_; 4]> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
         let gets = |client: &&Arc<Client>| {
-            let remote = message.remote_slot.filter(|_| client.uses_cluster_port());
-            !client.is_killed() && remote.is_none_or(|slot| client.open_inbox().follows(slot))
+            let follows = |key: KeySlot| {
+                key.is_here[usize::from(client.uses_replica_port())] || client.open_inbox().follows(key.slot)
+            };
+            !client.is_killed() && message.key_slot.filter(|_| client.uses_cluster_port()).is_none_or(follows)
         };
         let shared = (!is_short(message)).then(|| SharedMessage::new(message, &self.bytes));
         for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {

@@ -179,6 +179,8 @@ impl Cache {
         // From this machine, a member's address may lead to another cluster, whose acknowledgements mean nothing.
         if let Some(id) = id
             && connection.query::<String>(("CLUSTER", "MYID")).await.ok().as_ref() != Some(id)
+            // Under `cluster-discovery no`, only INFO has the id.
+            && !connection.query::<String>(("INFO", "server")).await.is_ok_and(|it| it.contains(&format!("node_id:{id}")))
         {
             return Err(unsent(&format!("{address} is not the node {id}")));
         }

@@ -167,9 +167,9 @@ impl KeyMap {
         partition.0 >= self.layout.slots.initial && !self.layouts().any(has_slots)
     }
 
-    /// Whether all keys of a partition are in the slots that cluster clients know it by, so that MOVED may name it.
+    /// Whether all keys of a partition are in the slots that cluster clients know it by.
     #[inline]
-    pub fn may_redirect(&self, partition: PartitionId) -> bool {
+    pub fn has_own_slots(&self, partition: PartitionId) -> bool {
         !self.is_single
             && (self.version == 0
                 || self.layout.slots.range_of(partition).is_some_and(|range| {
@@ -327,7 +327,7 @@ mod tests {
         assert_ne!(place.partition, PartitionId(0));
         assert_eq!(single.place(b"a"), Place { partition: PartitionId(0), ..place });
         assert_eq!((single.holder(place.partition), single.scope()), (PartitionId(0), Scope::All));
-        assert!(sharded.may_redirect(place.partition) && !single.may_redirect(PartitionId(0)));
+        assert!(sharded.has_own_slots(place.partition) && !single.has_own_slots(PartitionId(0)));
         assert_eq!(KeyMap::decode(&single.encode()), Some(sharded));
     }
 

@@ -36,6 +36,8 @@ impl MetadataState {
             C::RegisterNode(registration) => self.register(registration),
             C::SetAddresses { node, client, cluster, peer } => self.set_addresses(node, [client, cluster, peer]),
             C::SetCordoned { no, cordoned } => self.set_cordoned(no, cordoned),
+            C::SetReplicaAddress { node, address } => self.set_replica_address(node, address),
+            C::SetShards(shards) => self.set_shards(shards),
             C::SetNodeState { no, state } => self.set_node_state(no, state),
             C::ReplaceNode { no, by } => self.replace_node(no, by),
             C::SetAway { no, incarnation, away } => self.set_away(no, incarnation, away),

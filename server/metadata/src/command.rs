@@ -11,6 +11,7 @@ use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
 use larder_base::map_epoch::{KeyOrder, PartitionMapEpoch};
 use larder_base::search_catalog::{CatalogChange, CatalogError};
+use larder_base::shards::Shards;
 use larder_base::topology::{HostPort, NodeState};
 use larder_base::users::{Users, UsersChange};
 use serde::{Deserialize, Serialize};
@@ -176,6 +177,10 @@ pub enum MetadataCommand {
     SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
     /// Cordons a node, or ends its cordon.
     SetCordoned { no: NodeNo, cordoned: bool },
+    /// Replaces the address of the replica port that this incarnation of a node advertises.
+    SetReplicaAddress { node: ReplicaId, address: Option<HostPort> },
+    /// Replaces what cluster clients see. The previous version must be current.
+    SetShards(Shards),
 }
 
 /// What a node reports about itself when it starts.
@@ -326,6 +331,7 @@ impl MetadataCommand {
             Self::Stopped { .. } | Self::SkipInvalidation { .. } => FeatureLevel::SKIPPED_INVALIDATIONS,
             Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
             Self::SetCordoned { .. } => FeatureLevel::AVOIDED_NODES,
+            Self::SetReplicaAddress { .. } | Self::SetShards(_) => FeatureLevel::SHARDS,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,

@@ -49,6 +49,7 @@ mod node_leases;
 mod port;
 mod restarts;
 mod settings;
+mod shards;
 mod state;
 #[cfg(test)]
 mod storage_tests;

@@ -29,6 +29,7 @@ impl MetadataState {
         // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
         let cordoned = member.is_some_and(|node| node.cordoned);
+        let replica = member.and_then(|node| node.replica.clone());
         let lease = member.map(|node| node.lease.after_restart(self.level)).unwrap_or_default();
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {
@@ -63,6 +64,7 @@ impl MetadataState {
             state,
             client: new.client,
             cluster: new.cluster_address,
+            replica,
             peer: new.peer,
             weight: new.weight,
             zone: new.zone,

@@ -10,6 +10,7 @@ use larder_base::libraries::Libraries;
 use larder_base::map_epoch::KeyPlan;
 use larder_base::planted::{Bug, planted};
 use larder_base::search_catalog::Catalog;
+use larder_base::shards::Shards;
 use larder_base::topology::{HostPort, NodeState};
 use larder_base::users::Users;
 use serde::{Deserialize, Serialize};
@@ -69,6 +70,9 @@ pub struct MetadataState {
     /// How many of the [losses](MetadataState::losses) an operator knows of.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub acknowledged_losses: u64,
+    /// The masters and replicas that cluster clients see.
+    #[serde(default, skip_serializing_if = "Shards::is_default")]
+    pub shards: Shards,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field")]
@@ -121,6 +125,9 @@ pub struct NodeRecord {
     pub client: HostPort,
     /// Advertised cluster address.
     pub cluster: HostPort,
+    /// Advertised address of its replica port, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<HostPort>,
     /// Advertised peer address.
     pub peer: HostPort,
     /// Bytes of memory that the node offers: its weight in placement.

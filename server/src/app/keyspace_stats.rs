@@ -1,11 +1,12 @@
 //! Key counts for INFO. On the client port these are the items of the whole cluster, as for DBSIZE. On the cluster port
-//! they are those that this node leads, so that a client that adds up the stats of all nodes counts each item once.
+//! they are those of the slots shown there, so that a client that adds up the stats of all nodes counts each item once.
 
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use larder_base::clock;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::topology::Topology;
 use larder_cluster::routing::routes::{Forward, ForwardKind, Routes};
 use larder_commands::generic::dbsize::DBSIZE;
 use larder_engine::client::PortKind;
@@ -34,20 +35,22 @@ struct RemotePartition {
     keys: Option<BTreeMap<DatabaseNo, u64>>,
 }
 
+/// Whether the keys of a partition count for a client of `port`.
+pub(super) fn is_counted(topology: &Topology, port: PortKind, partition: PartitionId) -> bool {
+    !port.is_cluster() || topology.answers_for(port.endpoint(topology.me), partition)
+}
+
 /// The stats for a client of `port`.
 pub(super) fn stats(routes: &Arc<Routes>, port: PortKind, databases: u16) -> BoxFuture<'static, KeyspaceStats> {
-    let now = clock::unix_ms();
+    let (now, topology) = (clock::unix_ms(), routes.topology());
     let mut sum = KeyspaceStats::default();
     let (mut elsewhere, mut asked) = (Vec::new(), Vec::new());
-    for partition in routes.partitions().iter() {
+    for partition in routes.partitions().iter().filter(|partition| is_counted(&topology, port, partition.id())) {
         let (role, here): (Role, Databases) = partition.read_or_summary(
             |state| (state.role, state.database_stats(now).into_iter().collect()),
             |summary| (summary.role, summary.databases.iter().cloned().collect()),
         );
         let leads = matches!(role, Role::Solo | Role::Leader);
-        if !leads && port == PortKind::Cluster {
-            continue;
-        }
         sum.bytes += partition.memory_bytes() as u64;
         if leads {
             add(&mut sum.databases, &here);
@@ -60,7 +63,7 @@ pub(super) fn stats(routes: &Arc<Routes>, port: PortKind, databases: u16) -> Box
         return ready(sum).boxed();
     }
     let mut answers = Vec::new();
-    let (topology, batch) = (routes.topology(), sizes_of(databases));
+    let batch = sizes_of(databases);
     for (place, id) in asked.into_iter().enumerate() {
         let leader = routes.leader(id).or_else(|| topology.owners.get(id.index())?.leader);
         if let Some(leader) = leader.filter(|leader| *leader != topology.me) {

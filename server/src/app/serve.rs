@@ -155,6 +155,7 @@ async fn serve(
     let ports = [bound.client, bound.cluster, bound.secure, bound.memcached];
     let mut listeners: Vec<_> = client_listeners(ports, certificates.as_ref()).into_iter().chain(bound.unix).collect();
     listeners.extend(sentinel::listen(&settings, &bound.addresses, certificates.as_ref())?);
+    listeners.extend(super::cluster_clients::listen(&settings, &bound.addresses, certificates.as_ref())?);
     let identity = data_dir.identity();
     let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();

@@ -4,7 +4,7 @@ use super::node::Node;
 use super::serve::{PORTS, REJOIN};
 use super::signals::StopSignals;
 use super::stop::{self, Stage};
-use super::{client_handoff, sentinel, system};
+use super::{client_handoff, cluster_clients, sentinel, system};
 use futures::FutureExt;
 use larder_base::topology::HostPort;
 use larder_cluster::disks::CheckpointUrgency;
@@ -183,7 +183,7 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
     let ends_script = mode.save == Some(false) && node.clients.scripts.running.any_exceeds(busy);
     let (grace, delay) =
         if mode.now || ends_script { (0, 0) } else { (live.shutdown_grace_seconds(), live.shutdown_delay_seconds()) };
-    let delay = Duration::from_secs(delay);
+    let (delay, deadline) = (Duration::from_secs(delay), tokio::time::Instant::now() + Duration::from_secs(grace));
     let noticed = async {
         if !mode.now {
             tokio::join!(
@@ -216,7 +216,12 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
     };
     // Both futures end by themselves, so no task of this attempt outlives it.
     let (all_stop, noticed) = tokio::join!(preparing, noticed);
-    noticed.and(all_stop.unwrap_or(Some(false)))
+    let all_stop = noticed.and(all_stop.unwrap_or(Some(false)))?;
+    tokio::select! {
+        () = cluster_clients::hand_off(node, deadline), if !all_stop => Some(false),
+        () = until_withdrawn(&mut stage, mode), if !all_stop => None,
+        else => Some(true),
+    }
 }
 
 /// Resolves when the stop with this `mode` is cancelled, or replaced by one with other options.

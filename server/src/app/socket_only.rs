@@ -7,14 +7,16 @@ use larder_tools::{Failure, failed, misconfigured};
 use std::net::Ipv4Addr;
 
 /// Settings that make sense only if clients and other nodes can connect over TCP.
-const NEED_TCP: [&str; 8] = [
+const NEED_TCP: [&str; 10] = [
     "join",
     "cluster-port",
+    "replica-port",
     "peer-port",
     "sentinel-port",
     "memcached-port",
     "advertise-client",
     "advertise-cluster",
+    "advertise-replica",
     "advertise-peer",
 ];
 

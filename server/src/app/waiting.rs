@@ -87,6 +87,7 @@ pub(super) fn myself(
         incarnation,
         client,
         cluster,
+        replica: None,
         peer,
         state,
         zone,

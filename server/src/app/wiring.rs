@@ -163,6 +163,8 @@ pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
     // Connections gather on the first cores.
     cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(node)).boxed());
     core.spawn(Arc::clone(&node.checkpointer).run().boxed());
+    core.spawn(super::cluster_clients::advertise_replica_port(Arc::clone(node)).boxed());
+    core.spawn(super::reconfiguring::announce_shards(Arc::clone(node)).boxed());
     core.spawn(unlock::watch(Arc::clone(node)).boxed());
 }
 

@@ -230,13 +230,10 @@ fn waits_are_ended_from_outside() {
 fn another_leader_is_found() {
     let node = Node::with_roles(&[], |_| Role::Follower(Some(NodeNo(2))));
     node.connect_cluster().ask(b"blpop a 0\r\n", b"-MOVED 15495 127.0.0.1:8002\r\n");
+    // At its master the command is not redirected, and goes on waiting once this node leads again.
     let node = Node::start(&[]);
     let mut wire = node.connect_cluster();
-    park(&node, &mut wire, b"blpop a 0\r\n");
     node.routes.partition_of_slot(15495).lock().role = Role::Follower(Some(NodeNo(2)));
-    wire.expect(b"-MOVED 15495 127.0.0.1:8002\r\n");
-    // On the client port the command goes on waiting once this node leads again.
-    let mut wire = node.connect();
     wire.send(b"blpop a 0\r\n");
     node.routes.partition_of_slot(15495).lock().role = Role::Solo;
     until("it waits", || waiting(&node) == 1);

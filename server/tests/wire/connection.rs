@@ -122,13 +122,16 @@ fn a_stranger_must_authenticate_and_sends_little() {
 }
 
 #[test]
-fn the_cluster_port_sends_clients_to_the_leader() {
+fn the_cluster_port_sends_clients_to_the_master() {
     let node = Node::with_roles(&[], |id| if id < 6 { Role::Solo } else { Role::Follower(Some(NodeNo(2))) });
     let mut wire = node.connect_cluster();
     // a hashes to 15495, b to 3300.
     wire.ask(b"get a\r\n", b"-MOVED 15495 127.0.0.1:8002\r\n");
     wire.ask(b"set b 1\r\nget b\r\n", b"+OK\r\n$1\r\n1\r\n");
     wire.ask(b"watch a\r\n", b"-MOVED 15495 127.0.0.1:8002\r\n");
+    // Commands with one name may share a lock hold.
+    wire.ask(b"get b\r\nget a\r\nget b\r\n", b"$1\r\n1\r\n-MOVED 15495 127.0.0.1:8002\r\n$1\r\n1\r\n");
+    wire.ask(b"eval return(7) 0\r\n", b":7\r\n");
     wire.ask(
         b"multi\r\nget a\r\nexec\r\n",
         b"+OK\r\n-MOVED 15495 127.0.0.1:8002\r\n-EXECABORT Transaction discarded because of previous errors.\r\n",

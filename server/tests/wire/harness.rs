@@ -62,6 +62,7 @@ fn node_info(no: u32, port: u16) -> NodeInfo {
         incarnation: Incarnation(1),
         client: at(port),
         cluster: at(port + 1000),
+        replica: None,
         peer: at(port + 10000),
         state: NodeState::Up,
         zone: None,
@@ -112,14 +113,15 @@ impl Node {
             _ => Owners { leader: Some(NodeNo(1)), replicas: vec![NodeNo(1)] },
         });
         let nodes = vec![node_info(1, 7001), node_info(2, 7002)];
-        let topology = Topology {
+        let mut topology = Topology {
             epoch: 1,
             me: NodeNo(1),
             nodes,
             owners: owners.collect(),
             slots: larder_base::layout::SlotMap::new(PARTITIONS),
-            is_single_log: false,
+            ..Topology::default()
         };
+        topology.complete_masters(&|_| false);
         let routes =
             Routes::new(PartitionTable::new((0..PARTITIONS).map(partition).collect::<Vec<_>>()), topology.clone());
         let routes = Arc::new(match links {

@@ -114,6 +114,15 @@ fn a_pause_of_writes_holds_messages_too() {
 }
 
 #[test]
+fn lettuce_renews_shard_subscriptions_of_several_slots_in_one_command() {
+    let node = Node::start(&[]);
+    let mut wire = node.connect_cluster();
+    assert_eq!(wire.say("client setinfo lib-name Lettuce"), "OK");
+    wire.send(b"ssubscribe a b\r\n");
+    assert_eq!(wire.line(), "*3");
+}
+
+#[test]
 fn shard_channels_are_apart_and_have_slots_on_the_cluster_port() {
     let node = Node::start(&[]);
     let (mut plain, mut cluster, mut writer) = (node.connect(), node.connect_cluster(), node.connect());

@@ -96,7 +96,7 @@ fn scan_meets_every_key_of_every_partition_once() {
 }
 
 #[test]
-fn the_cluster_port_sees_what_the_node_leads() {
+fn the_cluster_port_sees_the_keys_of_its_slots() {
     let node = Node::with_roles(&[], |id| if id < 6 { Role::Solo } else { Role::Follower(Some(NodeNo(2))) });
     let mut wire = node.connect_cluster();
     // b hashes to 3300 and f to 3168, which this node leads; it does not lead the slot of a.

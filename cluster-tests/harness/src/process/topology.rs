@@ -10,7 +10,7 @@ pub struct SlotRange {
     pub start: u16,
     /// Last slot.
     pub end: u16,
-    /// Cluster ports of these nodes, the leader's first.
+    /// The ports of these nodes for cluster clients, the master's first.
     pub ports: Vec<u16>,
 }
 
@@ -29,15 +29,31 @@ pub fn slot_ranges(client: &mut Client) -> io::Result<Vec<SlotRange>> {
     Ok(reply.elements().iter().map(range).collect())
 }
 
-/// [`slot_ranges`], but in single-partition mode with the one leader, instead of the masters that forward to it.
+/// Like [`slot_ranges`], but with the leaders instead of the masters, which may forward to them.
 pub fn leader_ranges(client: &mut Client) -> io::Result<Vec<SlotRange>> {
     let status: serde_json::Value =
         serde_json::from_str(&client.words("LARDER STATUS JSON")?.text()).unwrap_or_default();
-    if status["together"] != true {
+    let all = |field: &str| status[field].as_array().into_iter().flatten();
+    let range = |partition: &serde_json::Value| {
+        let slot = |field: &str| u16::try_from(partition[field].as_u64()?).ok();
+        let leader = all("nodes").find(|node| node["no"] == partition["leader"])?;
+        let ports = vec![leader["cluster"].as_str()?.rsplit(':').next()?.parse().ok()?];
+        Some(SlotRange { start: slot("first_slot")?, end: slot("last_slot")?, ports })
+    };
+    let Some(mut ranges) = all("partitions").map(range).collect::<Option<Vec<_>>>().filter(|all| !all.is_empty())
+    else {
+        // It is a Redis, or a leader is not known.
         return slot_ranges(client);
+    };
+    if status["together"] == true {
+        return Ok(vec![SlotRange { start: 0, end: larder_protocol::SLOTS - 1, ports: ranges.remove(0).ports }]);
     }
-    let leader =
-        status["nodes"].as_array().into_iter().flatten().filter(|node| node["no"] == status["partitions"][0]["leader"]);
-    let ports = leader.filter_map(|node| node["cluster"].as_str()?.rsplit(':').next()?.parse().ok()).collect();
-    Ok(vec![SlotRange { start: 0, end: larder_protocol::SLOTS - 1, ports }])
+    ranges.retain(|range| range.start <= range.end);
+    ranges.sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, range| {
+        let is_same = next.ports == range.ports;
+        range.end = if is_same { next.end } else { range.end };
+        is_same
+    });
+    Ok(ranges)
 }

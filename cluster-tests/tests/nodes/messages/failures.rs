@@ -2,7 +2,7 @@
 
 use super::commits::merge;
 use super::{LIMIT, TIMEOUT, next, subscribe};
-use cluster_tests::process::{Client, Cluster, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, wait_until};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -42,36 +42,31 @@ fn a_follower_that_hangs_is_left_out() {
 
 #[test]
 fn subscribers_of_the_cluster_port_are_served_after_their_slots_have_moved() {
-    let cluster = Cluster::start(3, &["--notify-keyspace-events", "E$"]);
-    // A name in a slot of each node.
-    let names = [0, 1, 2].map(|node| {
-        let mut client = cluster_client(&cluster, node);
-        let mut names = (0..1000).map(|number| format!("name{number}"));
-        names.find(|name| !matches!(client.words(&format!("GET {name}")).unwrap(), Value::Error(_))).unwrap()
+    let mut cluster = Cluster::start(1, &["--notify-keyspace-events", "E$"]);
+    let names = Vec::from_iter((0..40).map(|number| format!("name{number}")));
+    let mut early = cluster_client(&cluster, 0);
+    names.iter().for_each(|name| drop(early.words(&format!("SSUBSCRIBE {name}")).unwrap()));
+    early.words("SUBSCRIBE __keyevent@0__:set").unwrap();
+    let new = cluster.add();
+    cluster.wait_ready();
+    cluster.wait_balanced();
+    let count = |at, name: &str| {
+        cluster_client(&cluster, at).words(&format!("PUBSUB SHARDNUMSUB {name}")).unwrap().elements()[1].integer()
+    };
+    let [moved, kept] = [[0, 1], [1, 0]].map(|counts| {
+        let find = || names.iter().find(|name| [0, new].map(|at| count(at, name)) == counts).ok_or("no such channel");
+        wait_until("the master alone counts the subscriber", LIMIT, find).0
     });
-    let mut subscribers = [0, 1, 2].map(|node| {
-        let mut client = cluster_client(&cluster, node);
-        client.words(&format!("SSUBSCRIBE {}", names[node])).unwrap();
-        client.words("SUBSCRIBE __keyevent@0__:set").unwrap();
-        client
+    let mut late = cluster_client(&cluster, 0);
+    wait_until("the former master has let go", LIMIT, || {
+        late.say(&format!("GET {moved}")).starts_with("MOVED").then_some(()).ok_or("it serves the slot")
     });
-    let [master, former @ ..] = merge(&cluster);
-    for node in former {
-        let name = &names[node];
-        let count = |at| {
-            cluster_client(&cluster, at).words(&format!("PUBSUB SHARDNUMSUB {name}")).unwrap().elements()[1].integer()
-        };
-        wait_until("the new master alone counts the subscriber", LIMIT, || match [count(master), count(node)] {
-            [1, 0] => Ok(()),
-            counts => Err(format!("{counts:?}")),
-        });
-        let mut client = cluster_client(&cluster, master);
-        assert_eq!(client.words(&format!("SPUBLISH {name} hello")).unwrap().integer(), 1);
-        assert_eq!(subscribers[node].read().unwrap().elements()[2].text(), "hello");
-        // Only the second key is in one of the slots that the node had.
-        for key in [&names[master], name] {
-            assert_eq!(client.words(&format!("SET {key} 1")).unwrap().text(), "OK");
-        }
-        assert_eq!(&next(&mut subscribers[node]), name);
+    late.words("SUBSCRIBE __keyevent@0__:set").unwrap();
+    assert_eq!(cluster_client(&cluster, new).words(&format!("SPUBLISH {moved} hello")).unwrap().integer(), 1);
+    assert_eq!(early.read().unwrap().elements()[2].text(), "hello");
+    for (at, key) in [(new, moved), (0, kept)] {
+        assert_eq!(cluster_client(&cluster, at).say(&format!("SET {key} 1")), "OK");
+        assert_eq!(&next(&mut early), key);
     }
+    assert_eq!(&next(&mut late), kept, "the other key is not in the slots that its node had when it subscribed");
 }

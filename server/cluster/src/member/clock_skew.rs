@@ -110,7 +110,12 @@ impl Skew {
 
     /// Whether a peer has not answered for a while although it is connected: the peer hangs, or its link does.
     pub fn is_silent(&self, node: NodeNo, boot_ns: u64) -> bool {
-        self.unanswered_ns.get(&node).is_some_and(|since| boot_ns.saturating_sub(*since) > SILENT_NS)
+        self.unanswered_for_ns(node, boot_ns) > SILENT_NS
+    }
+
+    /// How long a peer has left a probe unanswered.
+    pub fn unanswered_for_ns(&self, node: NodeNo, boot_ns: u64) -> u64 {
+        self.unanswered_ns.get(&node).map_or(0, |since| boot_ns.saturating_sub(*since))
     }
 
     /// Records a peer's reading. `asked` is this node's system time and boot time when the probe was sent.

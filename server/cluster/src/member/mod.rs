@@ -60,6 +60,9 @@ use tokio::sync::{Notify, Semaphore};
 
 /// Interval at which the topology is refreshed from the known leaders.
 const TOPOLOGY_PERIOD: Duration = Duration::from_millis(25);
+/// If an unreachable node is still a master after this time, the metadata group has no majority. Its slots are then
+/// shown at their leaders.
+const FAILOVER_OVERDUE: Duration = Duration::from_secs(10);
 /// How long a node may take to execute an order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(130);
 
@@ -191,6 +194,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         spawn(Box::pin(Arc::clone(self).report_resumed()));
         spawn(Box::pin(Arc::clone(self).refresh_topology()));
         spawn(Box::pin(reconciler::run(Arc::clone(self))));
+        spawn(Box::pin(reconciler::shards::run(Arc::clone(self))));
         spawn(Box::pin(Arc::clone(self).hand_over_saved_keys()));
         spawn(Box::pin(clock_skew::run(Arc::clone(self))));
         spawn(Box::pin(slowness::probe_peers(Arc::clone(self))));
@@ -253,7 +257,9 @@ impl<RT: AsyncRuntime> Member<RT> {
             let (state, map, merged) =
                 (self.metadata.state(), self.routes.sharded_map(), self.routes.is_single_partition());
             let silent: Vec<NodeNo> = state.nodes.keys().copied().filter(|no| !self.is_responsive(*no)).collect();
-            let inputs = (silent, map.version, merged, self.routes.leader_fingerprint());
+            let is_lost = |no: &NodeNo| self.away.time(&*self, *no).is_some_and(|time| time >= FAILOVER_OVERDUE);
+            let lost: Vec<NodeNo> = silent.iter().copied().filter(is_lost).collect();
+            let inputs = (silent, map.version, merged, self.routes.leader_fingerprint(), lost);
             if !seen.as_ref().is_some_and(|(known, others)| Arc::ptr_eq(known, &state) && *others == inputs) {
                 let mut next =
                     topology(&state, self.me.node, &|id| self.routes.leader(id), &|no| !inputs.0.contains(&no), merged);
@@ -263,7 +269,10 @@ impl<RT: AsyncRuntime> Member<RT> {
                     Owners { leader: None, replicas: Vec::new() },
                 );
                 next.slots.clone_from(&map.layout.slots);
-                if *self.routes.topology() != next {
+                next.complete_masters(&|no| inputs.4.contains(&no));
+                let earlier = self.routes.topology();
+                next.succeed(&earlier, (self.env.boot_ns)());
+                if *earlier != next {
                     self.routes.set_topology(next);
                 }
                 // A leader that has changed meanwhile may change back.

@@ -8,6 +8,7 @@ use crate::replicas::orders::{Order, OrderReply};
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::shards::AGREEMENT_NS;
 use larder_metadata::{MetadataPort, MetadataState};
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
@@ -48,6 +49,25 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
 
     fn is_avoided(&self, no: NodeNo) -> bool {
         self.replicas.host.avoided.contains(no)
+    }
+
+    fn is_slow(&self, no: NodeNo) -> bool {
+        self.replicas.host.avoided.is_slow(no)
+    }
+
+    fn unanswered_for_ns(&self, no: NodeNo) -> u64 {
+        self.skew.lock().unanswered_for_ns(no, self.boot_ns())
+    }
+
+    fn shown_masters(&self) -> Vec<NodeNo> {
+        self.routes.topology().shards.masters.iter().map(|master| master.node).collect()
+    }
+
+    fn is_redirected_to(&self, no: NodeNo) -> bool {
+        let topology = self.routes.topology();
+        let was_master =
+            topology.shards.has_master_on(no) || topology.has_just_resigned(no, AGREEMENT_NS, self.boot_ns());
+        self.metadata.state().shards.has_master_on(no) || topology.shards.version > 0 && was_master
     }
 
     fn is_cut_off(&self, no: NodeNo) -> bool {

@@ -127,14 +127,7 @@ impl Waiting {
         });
         match known {
             Some(known) if known.node(known.me).is_some() => known,
-            _ => Topology {
-                epoch: 0,
-                me: me.no,
-                nodes: vec![me.clone()],
-                owners: Vec::new(),
-                slots: Default::default(),
-                is_single_log: false,
-            },
+            _ => Topology { me: me.no, nodes: vec![me.clone()], ..Topology::default() },
         }
     }
 

@@ -21,6 +21,7 @@ mod leaders;
 mod properties;
 mod quota;
 mod ring;
+pub(crate) mod shards;
 mod sizes;
 
 use flow::Flow;
@@ -56,6 +57,18 @@ pub struct PlacementNode {
 ///   weights or zones differ, rounding may add one replica for each other node.
 /// - `previous` may be empty or of another length: partitions without a row are new.
 pub fn place(nodes: &[PlacementNode], partitions: u16, replicas: usize, previous: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
+    place_around(nodes, partitions, replicas, previous, &[])
+}
+
+/// Like [`place`]. Among the placements with the fewest moves, this one has the most replicas on the `homes` of their
+/// partitions, so that slots need not move between the nodes that stay.
+fn place_around(
+    nodes: &[PlacementNode],
+    partitions: u16,
+    replicas: usize,
+    previous: &[Vec<NodeNo>],
+    homes: &[Option<NodeNo>],
+) -> Vec<Vec<NodeNo>> {
     let nodes = Nodes::new(nodes);
     let partition_count = usize::from(partitions);
     let replica_count = replicas.min(nodes.list.len());
@@ -65,8 +78,10 @@ pub fn place(nodes: &[PlacementNode], partitions: u16, replicas: usize, previous
     let previous: Vec<Vec<usize>> =
         (0..partition_count).map(|p| previous.get(p).map_or_else(Vec::new, |row| nodes.indices(row))).collect();
     let ring = Ring::new(&nodes);
-    let mut problem = Problem::new(&nodes, replica_count, &previous);
-    problem.keep(&previous);
+    let home = |p: usize| nodes.indices(homes.get(p)?.as_slice()).pop();
+    let homes: Vec<Option<usize>> = (0..partition_count).map(home).collect();
+    let mut problem = Problem::new(&nodes, replica_count, &previous, &homes);
+    problem.keep(&previous, &homes);
     problem.fill_along_ring(&ring);
     problem.flow.augment(i64::MAX);
     problem.answer(&nodes, &ring, &previous)
@@ -116,8 +131,8 @@ impl Nodes {
     }
 }
 
-/// Placement as a flow problem: each replica is a unit of flow, and costs 1 on a node that does not hold the partition
-/// now.
+/// Placement as a flow problem: each replica is a unit of flow. It costs [`MOVED`] on a node that does not hold the
+/// partition now, and [`AWAY`] more on one that is not its home.
 ///
 /// ```text
 /// source -> partition -> (partition, zone) -> node -> sink          the node's share rounded down
@@ -142,9 +157,12 @@ struct Problem {
 const SOURCE: usize = 0;
 const SINK: usize = 1;
 const SPARE: usize = 2;
+const AWAY: i64 = 1;
+/// Outweighs any number of replicas that leave their homes.
+const MOVED: i64 = 1 << 24;
 
 impl Problem {
-    fn new(nodes: &Nodes, replica_count: usize, previous: &[Vec<usize>]) -> Self {
+    fn new(nodes: &Nodes, replica_count: usize, previous: &[Vec<usize>], homes: &[Option<usize>]) -> Self {
         let zone_count = nodes.zone_sizes.len();
         let node_count = nodes.list.len();
         let zone_replicas_max = quota::zone_replicas_max(&nodes.zone_sizes, replica_count);
@@ -180,7 +198,7 @@ impl Problem {
                 (0..zone_count).map(|zone| flow.edge(at, at + 1 + zone, zone_replicas_max[zone] as u32, 0)).collect();
             let edges_to = |node: usize| {
                 let zone = nodes.zone_of[node];
-                let cost = i64::from(!held.contains(&node));
+                let cost = if held.contains(&node) { 0 } else { MOVED } + AWAY * i64::from(homes[p] != Some(node));
                 [to_zone[zone], flow.edge(at + 1 + zone, node_at(node), 1, cost)]
             };
             to_node.push((0..node_count).map(edges_to).collect());
@@ -199,19 +217,25 @@ impl Problem {
     }
 
     /// Keeps as many replicas where they are as the shares allow.
-    fn keep(&mut self, previous: &[Vec<usize>]) {
+    fn keep(&mut self, previous: &[Vec<usize>], homes: &[Option<usize>]) {
+        for (p, (home, held)) in homes.iter().zip(previous).enumerate() {
+            if let Some(home) = home.filter(|home| held.contains(home)) {
+                self.put(p, home);
+            }
+        }
+        self.flow.augment(0);
         for (p, held) in previous.iter().enumerate() {
             for &node in held {
                 self.put(p, node);
             }
         }
         // A node that must give up replicas may have kept the wrong ones. This reroutes them until as many as possible
-        // stay.
-        self.flow.augment(0);
+        // stay, and then puts missing ones on their homes.
+        self.flow.augment(MOVED);
     }
 
     /// Puts each partition's missing replicas on the first nodes after its place on the ring that have room. Such a
-    /// path costs 1, and after `keep` none costs less, so the flow stays one of the least cost.
+    /// path costs [`MOVED`] and [`AWAY`], and after `keep` none costs less, so the flow stays one of the least cost.
     fn fill_along_ring(&mut self, ring: &Ring) {
         for p in 0..self.to_node.len() {
             let mut missing = self.replica_count - self.flow.used(self.from_source[p]) as usize;

@@ -6,7 +6,7 @@
 use super::flow::Flow;
 use super::quota::{self, Quotas};
 use super::ring::Ring;
-use super::{Nodes, PlacementNode, SINK, SOURCE, leaders, place};
+use super::{Nodes, PlacementNode, SINK, SOURCE, leaders, place_around};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_metadata::MetadataState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,7 @@ pub struct Sizes {
     /// The size of each partition under the planned layout; `None` for those of affinity groups.
     all: Vec<Option<i64>>,
     load_splits: Vec<(PartitionId, PartitionId)>,
+    homes: Vec<Option<NodeNo>>,
 }
 
 impl Sizes {
@@ -39,7 +40,8 @@ impl Sizes {
             Some(plan) => Some(plan.layout.slots.range_of(id).map_or(EMPTY, |range| rounded(range.len()) as i64)),
         };
         let load_splits = state.plan.iter().flat_map(|plan| &plan.load_splits).copied().collect();
-        Self { all: (0..state.partitions.len() as u16).map(PartitionId).map(size).collect(), load_splits }
+        let homes = state.shards.homes.iter().copied().map(Some).collect();
+        Self { all: (0..state.partitions.len() as u16).map(PartitionId).map(size).collect(), load_splits, homes }
     }
 
     /// Calls `solve` for the partitions of groups and for the others, and joins the results. It gets their numbers and,
@@ -56,10 +58,16 @@ impl Sizes {
         all
     }
 
-    /// Like [`place`], but a node's share is one of sizes.
+    /// Like [`place`](super::place), but a node's share is one of sizes.
     pub fn place(&self, nodes: &[PlacementNode], replicas: usize, previous: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
         self.by_kind(|numbers, sizes| match sizes {
-            None => place(nodes, numbers.len() as u16, replicas, &pick(previous, numbers)),
+            None => place_around(
+                nodes,
+                numbers.len() as u16,
+                replicas,
+                &pick(previous, numbers),
+                &pick(&self.homes, numbers),
+            ),
             Some(sizes) => Balance::solve(&Nodes::new(nodes), sizes, replicas, &pick(previous, numbers)),
         })
     }

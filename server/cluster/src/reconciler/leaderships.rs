@@ -1,4 +1,5 @@
-//! Leader balancing: distributes leaderships evenly over the nodes.
+//! Leader balancing: returns each leadership to the node that cluster clients see as its master. Those whose master
+//! cannot lead are distributed evenly over the others.
 //!
 //! A leader that must not lead is replaced at once. Balancing is less urgent, and each transfer briefly interrupts a
 //! partition, so it waits until leaders have been stable for a while. On a machine too busy to send heartbeats in time,
@@ -11,6 +12,7 @@ use super::{ReconcilerNode, is_here, known};
 use crate::placement::Sizes;
 use crate::replicas::orders::{Order, OrderKind};
 use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
+use larder_base::planted::{Bug, planted};
 use larder_metadata::{MetadataError, MetadataState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,7 +51,7 @@ pub(crate) struct Leaderships {
 struct Situation {
     sizes: Sizes,
     weights: BTreeMap<NodeNo, u64>,
-    fit: Vec<Vec<NodeNo>>,
+    candidates: Vec<Vec<NodeNo>>,
     now: Vec<Option<NodeNo>>,
 }
 
@@ -117,12 +119,12 @@ impl Leaderships {
             return Ok(());
         }
         let weights = state.nodes.values().map(|node| (node.no, node.weight)).collect();
-        let situation = Situation { sizes: Sizes::of(state), weights, fit, now };
+        let situation = Situation { sizes: Sizes::of(state), weights, candidates: prefer_masters(state, &fit), now };
         if self.balanced.as_ref() == Some(&situation) {
             return Ok(());
         }
-        let Situation { sizes, weights, fit, now } = &situation;
-        let wanted = sizes.leaders(fit, now, &|no| weights.get(&no).copied().unwrap_or(1));
+        let Situation { sizes, weights, candidates, now } = &situation;
+        let wanted = sizes.leaders(candidates, now, &|no| weights.get(&no).copied().unwrap_or(1));
         if wanted == *now {
             self.balanced = Some(situation);
             return Ok(());
@@ -167,4 +169,13 @@ fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Vec<V
         prefer(prefer(usable, &|no| node.is_cut_off(no)), &|no| node.is_avoided(no))
     };
     state.partitions.iter().map(fit).collect()
+}
+
+/// For each partition its master, if that is among the `fit` nodes, and otherwise all of those.
+fn prefer_masters(state: &MetadataState, fit: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
+    let candidates = |(index, fit): (usize, &Vec<NodeNo>)| match state.shards.masters.get(index) {
+        Some(master) if fit.contains(&master.node) && !planted(Bug::LeadersStayAway) => vec![master.node],
+        _ => fit.clone(),
+    };
+    fit.iter().enumerate().map(candidates).collect()
 }

@@ -57,7 +57,7 @@ pub(crate) async fn advance_lifecycles<N: ReconcilerNode>(
                 if is_member && no != node.no() {
                     node.metadata().remove_node(no).await?;
                 }
-                if !state.holds_replicas(no) {
+                if !state.holds_replicas(no) && !state.shards.has_master_on(no) {
                     node.propose(MetadataCommand::SetNodeState { no, state: NodeState::Left }).await?;
                 }
             }
@@ -82,7 +82,7 @@ pub(crate) async fn advance_lifecycles<N: ReconcilerNode>(
 /// second one that has the items: so all partitions must have their voters.
 fn is_drained<N: ReconcilerNode>(node: &N, state: &MetadataState, no: NodeNo) -> bool {
     let is_complete = |record: &PartitionRecord| record.voters.len() >= desired(node, state, record).len();
-    !state.holds_replicas(no) && state.partitions.iter().all(is_complete)
+    !state.holds_replicas(no) && !node.is_redirected_to(no) && state.partitions.iter().all(is_complete)
 }
 
 /// Drains nodes that are unreachable and whose address a newer node has: a node that lost its data directory comes back

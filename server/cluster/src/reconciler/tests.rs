@@ -135,6 +135,22 @@ impl ReconcilerNode for Leader {
         self.state().nodes.get(&no).is_some_and(|node| node.cordoned)
     }
 
+    fn is_slow(&self, _: NodeNo) -> bool {
+        false
+    }
+
+    fn unanswered_for_ns(&self, _: NodeNo) -> u64 {
+        0
+    }
+
+    fn shown_masters(&self) -> Vec<NodeNo> {
+        Vec::new()
+    }
+
+    fn is_redirected_to(&self, _: NodeNo) -> bool {
+        false
+    }
+
     fn is_cut_off(&self, no: NodeNo) -> bool {
         self.cut_off.contains(&no)
     }

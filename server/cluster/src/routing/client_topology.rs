@@ -32,6 +32,7 @@ pub fn topology(
             version: node.version.clone(),
             client: node.client.clone(),
             cluster: node.cluster.clone(),
+            replica: node.replica.clone(),
             peer: node.peer.clone(),
             state: node.state,
             zone: node.zone.as_deref().map(|zone| printable(zone).into_owned()),
@@ -50,12 +51,9 @@ pub fn topology(
         Owners { leader: leader(PartitionId(index as u16)), replicas }
     });
     let owners = owners.collect();
-    Topology {
-        epoch: state.epoch,
-        me,
-        nodes,
-        owners,
-        slots: SlotMap::new(state.initial_partitions()),
-        is_single_log: merged,
-    }
+    let (slots, shards) = (SlotMap::new(state.initial_partitions()), state.shards.clone());
+    let mut topology =
+        Topology { epoch: state.epoch, me, nodes, owners, slots, is_single_log: merged, shards, former: Vec::new() };
+    topology.complete_masters(&|_| false);
+    topology
 }

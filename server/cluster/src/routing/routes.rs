@@ -212,6 +212,8 @@ pub struct Routes {
     metadata: Option<Arc<dyn MetadataPort>>,
     leaders: Vec<Leader>,
     topology: RwLock<Arc<Topology>>,
+    /// Grows with each new topology.
+    topology_version: AtomicU64,
     /// Parts of the topology that are read for each sub-batch, and so without its lock.
     me: NodeNo,
     has_zone: AtomicBool,
@@ -256,6 +258,7 @@ impl Routes {
             me: topology.me,
             has_zone: has_zone(&topology).into(),
             topology: RwLock::new(Arc::new(topology)),
+            topology_version: AtomicU64::new(0),
             map_epoch: AtomicU32::new(0),
             map_epoch_since_ns: AtomicU64::new(0),
             forwarder: None,
@@ -404,6 +407,13 @@ impl Routes {
     pub fn set_topology(&self, topology: Topology) {
         self.has_zone.store(has_zone(&topology), Ordering::Relaxed);
         *self.topology.write() = Arc::new(topology);
+        self.topology_version.fetch_add(1, Ordering::Release);
+    }
+
+    /// A number that changes after the topology has.
+    #[inline]
+    pub fn topology_version(&self) -> u64 {
+        self.topology_version.load(Ordering::Acquire)
     }
 
     /// The last known leader of a partition.

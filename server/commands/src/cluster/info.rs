@@ -39,7 +39,7 @@ fn fields(topology: &Topology) -> String {
         }
     }
     let ranges = super::shape::ranges(topology);
-    let masters = topology.nodes.iter().filter(|node| ranges.iter().any(|range| range.node.no == node.no));
+    let masters = std::collections::BTreeSet::from_iter(ranges.iter().map(|range| range.master));
     // A node that does not belong to a cluster yet knows no slots.
     let state = if failed + suspect == 0 && ok > 0 { "ok" } else { "fail" };
     [
@@ -48,8 +48,8 @@ fn fields(topology: &Topology) -> String {
         format!("cluster_slots_ok:{ok}"),
         format!("cluster_slots_pfail:{suspect}"),
         format!("cluster_slots_fail:{failed}"),
-        format!("cluster_known_nodes:{}", topology.nodes.len()),
-        format!("cluster_size:{}", masters.count()),
+        format!("cluster_known_nodes:{}", super::shape::servers(topology).len()),
+        format!("cluster_size:{}", masters.len()),
         format!("cluster_current_epoch:{}", topology.epoch),
         format!("cluster_my_epoch:{}", topology.epoch),
         String::new(),

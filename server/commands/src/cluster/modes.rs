@@ -12,7 +12,7 @@ pub static READONLY: CommandSpec = CommandSpec {
     arity: Arity::Exactly(1),
     flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
     summary: "Allow this connection to read from replicas.",
-    differs: "Reads at a follower are never stale. A script that tries to write there gets MOVED.",
+    differs: "Reads at a replica are never stale. A script that tries to write there gets MOVED.",
     categories: &["@connection"],
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(readonly)),

@@ -1,15 +1,16 @@
 //! CLUSTER NODES, MYID, MYSHARDID and REPLICAS.
 
+use super::CLUSTER_ROW;
+use super::shape::{self, Server, SlotRange};
 use super::slots::is_address;
-use super::{CLUSTER_ROW, shape};
 use crate::connection::arguments::text;
 use crate::tips;
 use larder_base::ids::NodeName;
+use larder_base::shards::Endpoint;
 use larder_base::topology::{NodeState, Topology};
 use larder_engine::client::PortKind;
 use larder_engine::flow::Flow;
-use larder_engine::node::session::Session;
-use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::node::{ConnectionContext, NO_CLUSTER, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -20,7 +21,7 @@ pub(super) static NODES: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "List the nodes with their slots, as text.",
     complexity: "O(N), N nodes",
-    differs: "Every node is shown as a master of the slots that it leads. On the client port StackExchange.Redis gets the error of a server without a cluster.",
+    differs: "A cluster port and a replica port each have a line. On the client port StackExchange.Redis gets the error of a server without a cluster.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(nodes)),
@@ -41,10 +42,10 @@ pub(super) static MYSHARDID: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     since: "7.2.0",
     summary: "Get the id of this node's shard.",
-    differs: "Each node is a shard of its own: its id is the node's.",
+    differs: "It is the id of the node whose slots the shard has.",
     in_scripts: InScripts::AsOnConnection,
     tips: Some(&[tips::VARIES]),
-    handler: Handler::Connection(&OnConnection(my_id)),
+    handler: Handler::Connection(&OnConnection(my_shard_id)),
     ..CLUSTER_ROW
 };
 
@@ -55,7 +56,7 @@ pub(super) static REPLICAS: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "node-id",
     summary: "List the replicas of a node.",
-    differs: "Always empty: replicas belong to partitions, not to nodes.",
+    differs: "Empty without `replica-port`.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(replicas)),
@@ -63,62 +64,70 @@ pub(super) static REPLICAS: CommandSpec = CommandSpec {
 };
 
 fn nodes(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    if context.session.port == PortKind::Client && is_stack_exchange(context.session) {
-        return Err(CommandError::text("ERR This instance has cluster support disabled"));
+    // StackExchange.Redis takes any bulk reply for a cluster, and then refuses commands over several slots.
+    if context.session.port == PortKind::Client && context.session.client.is_library("SE.Redis") {
+        return Err(NO_CLUSTER);
     }
     let topology = context.node.topology();
-    if context.session.port == PortKind::Cluster {
-        context.session.sync_options.slots = Some(shape::ranges_of(&shape::ranges(&topology), topology.me).collect());
+    let here = context.session.port.endpoint(topology.me);
+    if context.session.port.is_cluster() {
+        context.session.sync_options.slots = Some(shape::ranges_of(&shape::ranges(&topology), here).collect());
     }
-    reply.verbatim(lines(&topology).as_bytes());
+    reply.verbatim(lines(&topology, here).as_bytes());
     Ok(Flow::Done)
 }
 
-/// StackExchange.Redis concludes from any bulk reply to CLUSTER NODES that this is a cluster, and then refuses commands
-/// over several slots, which the client port serves. It names itself by CLIENT SETINFO, and in its default client name,
-/// `HOST(SE.Redis-v..)`.
-fn is_stack_exchange(session: &Session) -> bool {
-    let labels = session.client.labels.lock();
-    let named = |label: &[u8]| label.windows(8).any(|part| part == b"SE.Redis");
-    named(&labels.library_name) || named(&labels.name)
+fn lines(topology: &Topology, here: Endpoint) -> String {
+    let ranges = shape::ranges(topology);
+    shape::servers(topology).iter().map(|server| line(topology, &ranges, server, here) + "\n").collect()
 }
 
-fn lines(topology: &Topology) -> String {
-    let ranges = shape::ranges(topology);
-    let mut lines = String::new();
-    for node in &topology.nodes {
-        let (host, port) = (&node.cluster.host, node.cluster.port);
-        let hostname = if is_address(host) { String::new() } else { format!(",{host}") };
-        let myself = if node.no == topology.me { "myself," } else { "" };
-        let failing = match (node.state, node.connected) {
-            (NodeState::Down, _) => ",fail",
-            (_, false) => ",fail?",
-            (_, true) => "",
-        };
-        let link = if node.connected { "connected" } else { "disconnected" };
-        let _ = write!(
-            lines,
-            "{} {host}:{port}@{}{hostname} {myself}master{failing} - 0 0 {} {link}",
-            node.name, node.peer.port, topology.epoch
-        );
-        for (first, last) in shape::ranges_of(&ranges, node.no) {
-            let _ = match first == last {
-                true => write!(lines, " {first}"),
-                false => write!(lines, " {first}-{last}"),
-            };
-        }
-        lines.push('\n');
+fn line(topology: &Topology, ranges: &[SlotRange], server: &Server<'_>, here: Endpoint) -> String {
+    let (node, host, port) = (server.node, &server.address.host, server.address.port);
+    let hostname = if is_address(host) { String::new() } else { format!(",{host}") };
+    let myself = if server.endpoint == here { "myself," } else { "" };
+    let (role, master) = match server.master.and_then(|master| Server::of(topology, master)) {
+        Some(master) => ("slave", master.id().to_string()),
+        None => ("master", "-".to_owned()),
+    };
+    let failing = match server.is_usable {
+        true => "",
+        false if node.state == NodeState::Down || server.master.is_some() => ",fail",
+        false => ",fail?",
+    };
+    let link = if node.connected { "connected" } else { "disconnected" };
+    let (id, bus, epoch) = (server.id(), node.peer.port, topology.epoch);
+    let mut line = format!("{id} {host}:{port}@{bus}{hostname} {myself}{role}{failing} {master} 0 0 {epoch} {link}");
+    for (first, last) in shape::ranges_of(ranges, server.endpoint) {
+        let _ = if first == last { write!(line, " {first}") } else { write!(line, " {first}-{last}") };
     }
-    lines
+    line
 }
 
 /// The name of the node that `topology` was made on.
-pub(super) fn my_name(topology: &Topology) -> NodeName {
+pub(crate) fn my_name(topology: &Topology) -> NodeName {
     topology.node(topology.me).map(|node| node.name).unwrap_or_default()
 }
 
 fn my_id(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.bulk(my_name(&context.node.topology()).to_string().as_bytes());
+    let topology = context.node.topology();
+    let id = topology.node(topology.me).map(|me| me.id_of(context.session.port.endpoint(me.no)));
+    reply.bulk(id.unwrap_or_default().to_string().as_bytes());
+    Ok(Flow::Done)
+}
+
+fn my_shard_id(
+    context: &mut ConnectionContext<'_>,
+    _: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    let topology = context.node.topology();
+    let (shards, here) = (&topology.shards, context.session.port.endpoint(topology.me));
+    let master = shards.master_above(here).unwrap_or(here);
+    // A shard keeps its id when a replica port takes it over.
+    let taken = shards.masters.iter().zip(&shards.homes).find(|(other, _)| **other == master && master.is_replica_port);
+    let home = topology.node(taken.map_or(master.node, |(_, home)| *home));
+    reply.bulk(home.map(|home| home.name).unwrap_or_default().to_string().as_bytes());
     Ok(Flow::Done)
 }
 
@@ -127,12 +136,17 @@ fn replicas(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let topology = context.node.topology();
-    let wanted = text(&args[2]);
-    if !topology.nodes.iter().any(|node| node.name.to_string() == wanted) {
-        return Err(CommandError::Other(format!("ERR Unknown node {wanted}").into()));
-    }
-    reply.array_header(0);
+    let (topology, wanted) = (context.node.topology(), text(&args[2]));
+    let (servers, here) = (shape::servers(&topology), context.session.port.endpoint(topology.me));
+    let master = match servers.iter().find(|server| server.id().to_string() == wanted) {
+        None => return Err(CommandError::Other(format!("ERR Unknown node {wanted}").into())),
+        Some(Server { master: Some(_), .. }) => {
+            return Err(CommandError::text("ERR The specified node is not a master"));
+        }
+        Some(master) => master.endpoint,
+    };
+    reply.array_header(shape::replicas(&servers, master).count());
+    shape::replicas(&servers, master).for_each(|replica| reply.bulk(line(&topology, &[], replica, here).as_bytes()));
     Ok(Flow::Done)
 }
 
@@ -147,7 +161,7 @@ mod tests {
         let mut topology = topology(3, &[1, 2, 1, 2]);
         topology.nodes[1].connected = false;
         topology.nodes[2].cluster.host = "cache-3.example".into();
-        let lines = lines(&topology);
+        let lines = lines(&topology, Endpoint::cluster_port(topology.me));
         let lines: Vec<&str> = lines.lines().collect();
         let id = |no: u8| NodeName([no; 20]);
         assert_eq!(
@@ -180,5 +194,19 @@ mod tests {
         assert_eq!(node.run(&mut session, "CLUSTER MYID"), format!("$40\r\n{}\r\n", "01".repeat(20)));
         assert_eq!(node.run(&mut session, "CLUSTER REPLICAS x"), "-ERR Unknown node x\r\n");
         assert_eq!(node.run(&mut session, &format!("CLUSTER REPLICAS {}", "01".repeat(20))), "*0\r\n");
+    }
+
+    #[test]
+    fn the_client_port_can_pass_for_a_standalone_redis() {
+        let node = StubNode::new();
+        node.settings.set(&[("cluster-discovery".to_owned(), "no".to_owned())]).unwrap();
+        let (mut plain, mut aware) = (node.connect(PortKind::Client), node.connect(PortKind::Cluster));
+        for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER INFO", "CLUSTER HELP", "READONLY", "ASKING"] {
+            assert_eq!(node.run(&mut plain, command), "-ERR This instance has cluster support disabled\r\n");
+            assert!(!node.run(&mut aware, command).starts_with('-'), "{command}");
+        }
+        assert!(node.run(&mut plain, "SENTINEL MASTERS").starts_with("-ERR unknown command 'SENTINEL'"));
+        assert!(node.run(&mut plain, "LARDER HELP").starts_with('*'));
+        assert!(node.run(&mut plain, "INFO server").contains(&format!("node_id:{}", "01".repeat(20))));
     }
 }

@@ -16,7 +16,7 @@ pub(super) static SLOT_STATS: CommandSpec = CommandSpec {
     flags: QUERY.union(Flags::LOADING),
     since: "8.2.0",
     usage: "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>",
-    summary: "Report the key count and memory use of the slots that the node leads.",
+    summary: "Report the key count and memory use of the slots of this node.",
     complexity: "O(N), N keys in the partitions of the slots",
     differs: "Knows the metrics `key-count` and `memory-bytes`, whatever the settings.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS]),
@@ -91,7 +91,9 @@ fn slot_stats(
     let SlotQuery { first, last, order, limit } = parse(args)?;
     let topology = context.node.topology();
     let ranges = shape::ranges(&topology);
-    let own = shape::ranges_of(&ranges, topology.me).flat_map(|(from, to)| from.max(first)..=to.min(last));
+    let here = context.session.port.endpoint(topology.me);
+    let own = shape::ranges_of(&ranges, topology.shards.master_above(here).unwrap_or(here))
+        .flat_map(|(from, to)| from.max(first)..=to.min(last));
     let version = reply.version();
     let found = context.node.slot_sizes(context.session.database, own.collect()).map(move |mut sizes| {
         if let Some(SlotOrder { by, descending }) = order {

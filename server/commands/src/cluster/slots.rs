@@ -1,20 +1,24 @@
 //! CLUSTER SLOTS and CLUSTER SHARDS.
 
-use super::{CLUSTER_ROW, shape};
+use super::CLUSTER_ROW;
+use super::shape::{self, Server};
 use crate::tips;
-use larder_base::topology::NodeInfo;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
+/// How long a former master stays in CLUSTER SLOTS as a replica although it is absent: Redis's `cluster-node-timeout`.
+/// Jedis never again sends a command without keys to a master that it has once missed there.
+const LISTED_NS: u64 = 15_000_000_000;
+
 pub(super) static SLOTS: CommandSpec = CommandSpec {
     name: "slots",
     arity: Arity::Exactly(2),
     summary: "List ranges of slots with the node that serves each.",
     complexity: "O(N), N partitions",
-    differs: "Names the leader of each range with its cluster port, then the replicas on nodes that lead nothing.",
+    differs: "Names cluster ports, also when asked on the client port. There are replicas only with `replica-port`.",
     deprecated: Some(Deprecated { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
@@ -28,7 +32,7 @@ pub(super) static SHARDS: CommandSpec = CommandSpec {
     since: "7.0.0",
     summary: "List the shards with their slots and nodes.",
     complexity: "O(N), N nodes",
-    differs: "One shard per node, with the slots that it leads.",
+    differs: "One shard per node. There are replicas only with `replica-port`.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(shards)),
@@ -36,19 +40,24 @@ pub(super) static SHARDS: CommandSpec = CommandSpec {
 };
 
 fn slots(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let topology = context.node.topology();
-    let ranges = shape::ranges(&topology);
+    let (topology, now_ns) = (context.node.topology(), (context.node.env().boot_ns)());
+    let (servers, ranges) = (shape::servers(&topology), shape::ranges(&topology));
+    let ranges: Vec<_> =
+        ranges.iter().filter_map(|range| Some((range, Server::of(&topology, range.master)?))).collect();
     reply.array_header(ranges.len());
-    for range in &ranges {
-        let replicas: Vec<&NodeInfo> = shape::replicas(&topology, &ranges, range).collect();
+    for (range, master) in &ranges {
+        let partition = topology.partition_of(range.first);
+        let is_listed =
+            |it: &&Server<'_>| it.is_usable || topology.was_master(it.endpoint, partition, LISTED_NS, now_ns);
+        let replicas: Vec<&Server<'_>> = shape::replicas(&servers, range.master).filter(is_listed).collect();
         reply.array_header(3 + replicas.len());
         reply.integer(i64::from(range.first));
         reply.integer(i64::from(range.last));
-        for node in std::iter::once(range.node).chain(replicas) {
+        for server in std::iter::once(master).chain(replicas) {
             reply.array_header(4);
-            reply.bulk(node.cluster.host.as_bytes());
-            reply.integer(i64::from(node.cluster.port));
-            reply.bulk(node.name.to_string().as_bytes());
+            reply.bulk(server.address.host.as_bytes());
+            reply.integer(i64::from(server.address.port));
+            reply.bulk(server.id().to_string().as_bytes());
             // Further addresses of the node: it has none.
             reply.map_header(0);
         }
@@ -58,10 +67,11 @@ fn slots(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
 
 fn shards(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let topology = context.node.topology();
-    let ranges = shape::ranges(&topology);
-    reply.array_header(topology.nodes.len());
-    for node in &topology.nodes {
-        let own: Vec<_> = shape::ranges_of(&ranges, node.no).collect();
+    let (servers, ranges) = (shape::servers(&topology), shape::ranges(&topology));
+    let masters = || servers.iter().filter(|server| server.master.is_none());
+    reply.array_header(masters().count());
+    for master in masters() {
+        let own: Vec<_> = shape::ranges_of(&ranges, master.endpoint).collect();
         reply.map_header(2);
         reply.bulk(b"slots");
         reply.array_header(own.len() * 2);
@@ -70,33 +80,33 @@ fn shards(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuf
             reply.integer(i64::from(last));
         }
         reply.bulk(b"nodes");
-        reply.array_header(1);
-        describe(node, reply);
+        reply.array_header(1 + shape::replicas(&servers, master.endpoint).count());
+        std::iter::once(master).chain(shape::replicas(&servers, master.endpoint)).for_each(|it| describe(it, reply));
     }
     Ok(Flow::Done)
 }
 
-fn describe(node: &NodeInfo, reply: &mut ReplyBuffer) {
-    let named = !is_address(&node.cluster.host);
+fn describe(server: &Server<'_>, reply: &mut ReplyBuffer) {
+    let (node, named) = (server.node, !is_address(&server.address.host));
     reply.map_header(7 + usize::from(named) + usize::from(node.zone.is_some()));
-    let name = node.name.to_string();
-    let host = node.cluster.host.as_str();
+    let name = server.id().to_string();
+    let host = server.address.host.as_str();
     let texts = |reply: &mut ReplyBuffer, field: &str, value: &str| {
         reply.bulk(field.as_bytes());
         reply.bulk(value.as_bytes());
     };
     texts(reply, "id", &name);
     reply.bulk(b"port");
-    reply.integer(i64::from(node.cluster.port));
+    reply.integer(i64::from(server.address.port));
     texts(reply, "ip", host);
     texts(reply, "endpoint", host);
     if named {
         texts(reply, "hostname", host);
     }
-    texts(reply, "role", "master");
+    texts(reply, "role", if server.master.is_some() { "replica" } else { "master" });
     reply.bulk(b"replication-offset");
     reply.integer(0);
-    texts(reply, "health", if node.is_healthy() { "online" } else { "fail" });
+    texts(reply, "health", if server.is_usable { "online" } else { "fail" });
     if let Some(zone) = &node.zone {
         texts(reply, "availability-zone", zone);
     }
@@ -125,13 +135,13 @@ mod tests {
             "01".repeat(20)
         );
         assert!(slots.starts_with(&first), "{slots}");
-        // A client that has lost the leader needs to know another node.
+        // A node without slots is no replica: it will take only a part of them.
         let mut one_leads = topology(3, &[1, 1, 1, 1]);
         one_leads.owners.iter_mut().for_each(|owners| owners.replicas = [1, 2, 3].map(NodeNo).to_vec());
         *node.topology.lock() = Arc::new(one_leads);
         let slots = node.run(&mut session, "CLUSTER SLOTS");
-        assert!(slots.starts_with("*1\r\n*5\r\n:0\r\n:16383\r\n*4\r\n"), "{slots}");
-        assert_eq!([":7379", ":7380", ":7381"].map(|port| slots.matches(port).count()), [1, 1, 1], "{slots}");
+        assert!(slots.starts_with("*1\r\n*3\r\n:0\r\n:16383\r\n*4\r\n"), "{slots}");
+        assert_eq!([":7379", ":7380", ":7381"].map(|port| slots.matches(port).count()), [1, 0, 0], "{slots}");
         *node.topology.lock() = Arc::new(topology(3, &[1, 2, 1, 2]));
         let shards = node.run(&mut session, "CLUSTER SHARDS");
         assert!(

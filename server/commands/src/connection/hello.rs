@@ -11,7 +11,7 @@ use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::scripts::vm::REDIS_VERSION;
 use larder_engine::services::access;
 use larder_engine::spec::secrets;
-use larder_engine::{CommandError, CommandSpec, Handler, sentinel};
+use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Flags, ProtocolVersion, ReplyBuffer};
 
 pub static HELLO: CommandSpec = CommandSpec {
@@ -104,11 +104,7 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
     reply.bulk(context.session.port.redis_mode().as_bytes());
     if has_role {
         reply.bulk(b"role");
-        reply.bulk(if sentinel::reported_master(&context.node.clients().sentinel, context.node.settings()).is_some() {
-            b"replica"
-        } else {
-            b"master"
-        });
+        reply.bulk(if crate::server::role::shown_master(context).is_some() { b"replica" } else { b"master" });
     }
     reply.bulk(b"modules");
     if has_role {

@@ -95,8 +95,7 @@ fn is_reported(context: &ConnectionContext<'_>, topic: Topic, name: &[u8]) -> bo
         return true;
     }
     let topology = context.node.topology();
-    let owners = topology.owners.get(topology.partition_of(slot_of(name)).index());
-    owners.and_then(|owners| owners.leader).is_none_or(|leader| leader == topology.me)
+    topology.answers_for(context.session.port.endpoint(topology.me), topology.partition_of(slot_of(name)))
 }
 
 /// The names that have subscribers and match a pattern, if one is given.

@@ -62,8 +62,9 @@ fn subscribe(
     let bytes = args.from(1).iter().filter(is_new).map(registrations::bytes_of).sum();
     clients.subscriptions.registrations.admit(bytes, client, context.node.settings().live())?;
     let mut pending = PendingAcks::default();
-    if context.session.port == PortKind::Cluster && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
-        client.open_inbox().follow_led_partitions(&context.node.topology());
+    if context.session.port.is_cluster() && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
+        let topology = context.node.topology();
+        client.open_inbox().follow_slots_of(context.session.port.endpoint(topology.me), &topology);
     }
     let only_events = context.session.port == PortKind::Sentinel;
     if only_events {
@@ -76,6 +77,9 @@ fn subscribe(
             pending = clients.subscriptions.add(topic, name, client, &clients.other_nodes).unwrap_or(pending);
         }
         confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
+    }
+    if only_events {
+        sentinel::note_client(context);
     }
     context.session.note_subscriptions();
     Ok(pending.confirm(reply, |reply| reply.raw(confirmations.as_slice())))

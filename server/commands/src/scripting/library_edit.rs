@@ -45,7 +45,7 @@ impl Edit {
         let next = || {
             scripts.install(&node.libraries());
             let before = scripts.functions();
-            let texts = self.applied(&before, |name| port == PortKind::Cluster && before.repeats.is_expected(name))?;
+            let texts = self.applied(&before, |name| port.is_cluster() && before.repeats.is_expected(name))?;
             match texts.bytes() > BYTES_MAX {
                 true => Err(CommandError::text("ERR the libraries would take more than 4 MiB together")),
                 false => Ok(Libraries { version: before.source.version + 1, texts }),

@@ -4,7 +4,6 @@ use super::SERVER;
 use crate::connection::arguments::is;
 use futures::FutureExt;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::PortKind;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
@@ -33,7 +32,7 @@ fn replicaof(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    if context.session.port == PortKind::Cluster {
+    if context.session.port.is_cluster() {
         return Err(CommandError::text("ERR REPLICAOF not allowed in cluster mode."));
     }
     let source = if is(&args[1], "no") && is(&args[2], "one") {

@@ -1,6 +1,7 @@
 //! ROLE: <https://redis.io/docs/latest/commands/role/>
 
 use super::{SERVER, sentinel};
+use larder_base::topology::HostPort;
 use larder_engine::client::PortKind;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
@@ -14,14 +15,23 @@ pub static ROLE: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE).union(Flags::FAST),
     since: "2.8.12",
     summary: "Get the role of this node, for Sentinel clients.",
-    differs: "`master` with offset 0 and no replicas, except after REPLICAOF or with `sentinel-replica-role slave`: Larder replicates partitions, not nodes.",
+    differs: "`master` with offset 0 and no replicas, except after REPLICAOF, with `sentinel-replica-role slave`, or on a port that CLUSTER NODES shows as a replica.",
     categories: &["@admin", "@dangerous"],
     handler: Handler::Connection(&OnConnection(role)),
     ..SERVER
 };
 
-/// Every node takes writes, so every node is a master. Raft replicates partitions, not nodes: there is no replication
-/// offset and no replica that a client could read from, so the offset is 0 and the list empty.
+/// The master that this port is shown as a replica of, if any.
+pub(crate) fn shown_master(context: &ConnectionContext<'_>) -> Option<HostPort> {
+    let (node, port) = (context.node, context.session.port);
+    if !port.is_cluster() {
+        return reported_master(&node.clients().sentinel, node.settings());
+    }
+    let topology = node.topology();
+    topology.address_of(topology.shards.master_above(port.endpoint(topology.me))?).cloned()
+}
+
+/// Raft replicates partitions, not nodes. So a master has no replication offset, and lists no replicas.
 fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     if context.session.port == PortKind::Sentinel {
         sentinel::port::role(context, reply);
@@ -29,10 +39,7 @@ fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
     }
     let followed =
         context.node.followed().map(|source| (source.host, source.port, source.state.word(), source.repeated));
-    let named = || {
-        reported_master(&context.node.clients().sentinel, context.node.settings())
-            .map(|master| (master.host, master.port, "connected", 0))
-    };
+    let named = || shown_master(context).map(|master| (master.host, master.port, "connected", 0));
     if let Some((host, port, state, offset)) = followed.or_else(named) {
         reply.array_header(5);
         reply.bulk(b"slave");

@@ -1,6 +1,6 @@
 //! Where a node listens, and how others reach it.
 
-use crate::setting::Change::Start;
+use crate::setting::Change::{Runtime, Start};
 use crate::setting::{Kind, Setting, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -38,6 +38,23 @@ pub(super) const SETTINGS: &[Setting] = &[
         "PORT",
         "Port for cluster-aware clients, which answers MOVED [default: port + 1000]",
     ),
+    setting(
+        "replica-port",
+        Kind::Port,
+        "0",
+        Start,
+        "PORT",
+        "Port that cluster clients see as a replica of another node, and that takes over its slots; 0: none",
+    ),
+    setting(
+        "cluster-discovery",
+        Kind::YesNo,
+        "yes",
+        Runtime,
+        "YES|NO",
+        "Whether cluster and Sentinel clients can start from the client port. no: it refuses CLUSTER and SENTINEL, as a \
+         standalone Redis does",
+    ),
     setting("peer-port", Kind::Port, "", Start, "PORT", "Port for the other nodes [default: port + 10000]"),
     setting(
         "http-port",
@@ -62,6 +79,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         Start,
         "HOST:PORT",
         "Cluster address to advertise, as reported by CLUSTER SLOTS [default: detected]",
+    ),
+    setting(
+        "advertise-replica",
+        Kind::HostPort,
+        "",
+        Start,
+        "HOST:PORT",
+        "Address of replica-port to advertise [default: the advertised cluster host, and replica-port]",
     ),
     setting(
         "advertise-peer",

@@ -35,7 +35,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "master",
         Shared,
         "MASTER|SLAVE",
-        "Role in ROLE and INFO of the nodes that SENTINEL lists as replicas. slave: for clients that ask for a replica \
-         and check its role",
+        "Role in ROLE and INFO of the nodes that SENTINEL lists as replicas. slave: for clients that go by these \
+         roles, such as StackExchange.Redis; a node whose role changes then closes its connections",
     ),
 ];

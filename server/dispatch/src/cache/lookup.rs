@@ -141,7 +141,7 @@ impl CacheSteps {
             let (id, (bytes, _)) = step.expect("there is a step");
             let wanted = BlockedCommand::read(bytes.freeze()).ok().flatten().expect("it was encoded here");
             let (partition, client) = (Arc::clone(this.router.partition(id)), Arc::clone(&client));
-            let mut wait = Wait { partition, wanted, port: sender.port, deadline_ns, client };
+            let mut wait = Wait { partition, wanted, deadline_ns, client };
             let ended = this.waits.run_waiting(&mut wait).await;
             drop(wait);
             if let (Delivery::Applied(replies), _) = &ended

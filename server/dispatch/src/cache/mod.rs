@@ -22,7 +22,6 @@ use std::sync::Arc;
 pub struct Sender {
     pub options: CommandOptions,
     pub client: ClientId,
-    pub port: PortKind,
 }
 
 /// Runs the steps of CACHE commands.
@@ -41,7 +40,7 @@ impl CacheSteps {
             RoutedBatch {
                 partition,
                 batch: EncodedBatch { client: sender.client, ..batch },
-                port: sender.port,
+                port: PortKind::Client,
                 whole: false,
             }
         };

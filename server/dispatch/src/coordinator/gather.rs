@@ -21,7 +21,7 @@ use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::scripts::limits::WaitClock;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_keyspace::transactions::LockMode;
-use larder_replication::partition::{Replies, Role};
+use larder_replication::partition::Replies;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
@@ -161,11 +161,11 @@ impl Coordinator {
 
     pub(super) fn setup(&self, request: Request<'_>, history: &AttemptHistory) -> Setup {
         let all = &self.router.routes.partitions()[..history.map.partition_count().into()];
-        let is_node_wide = request.port == PortKind::Cluster;
+        let (is_node_wide, topology) = (request.port.is_cluster(), self.router.routes.topology());
         let own = first_key(&request.batch.bytes);
         let in_scope = all.iter().filter(|partition| {
             !is_node_wide
-                || matches!(partition.role(), Role::Solo | Role::Leader)
+                || topology.answers_for(request.port.endpoint(topology.me), partition.id())
                 || own.as_ref().is_some_and(|key| history.map.may_hold_tag_of(partition.id(), key))
         });
         let (live, commands) = (self.router.node.settings().live(), Setup::commands_of(&request.batch.bytes));

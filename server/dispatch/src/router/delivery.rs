@@ -13,7 +13,6 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
-use larder_engine::client::PortKind;
 use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome};
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -58,12 +57,12 @@ impl Router {
         };
         let me = self.routes.me();
         let leader = hint.filter(|hint| *hint != me).or_else(|| self.routes.leader_elsewhere(partition, role));
-        match (leader, routed.port) {
-            (Some(leader), PortKind::Client) if role == Role::Absent && hint.is_none() => {
+        match leader {
+            Some(leader) if role == Role::Absent && hint.is_none() => {
                 Err(self.follower_in_zone(routed, leader, now).unwrap_or(leader))
             }
-            (Some(leader), PortKind::Client) => Err(leader),
-            (leader, _) => Ok(Submission::refused(Refusal::NotLeader(leader))),
+            Some(leader) => Err(leader),
+            None => Ok(Submission::refused(Refusal::NotLeader(None))),
         }
     }
 
@@ -119,7 +118,7 @@ impl Router {
     /// Waits for the outcome of an encoded batch that was sent, and sends it again while it is refused. Fails with
     /// [`Failure::KeysMoved`] if its keys are no longer in its partition.
     pub(crate) async fn await_delivery(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
-        let mut search = LeaderSearch::new(&routed.partition, routed.port, now.boot_ns);
+        let mut search = LeaderSearch::new(&routed.partition, now.boot_ns);
         (search.is_brief, search.is_read, search.is_keyed) =
             (routed.batch.is_brief, !routed.batch.writes, routed.batch.keyed);
         search.run(self, BatchRequest { router: self, routed, sent: Some(sent) }).await.unwrap_or_else(Delivery::Failed)

@@ -94,10 +94,6 @@ impl Router {
     /// The error reply for a command on `slot`.
     pub fn rejection(&self, failure: Failure, slot: Slot) -> Rejection {
         match failure {
-            Failure::Elsewhere(node) => match self.routes.topology().node(node) {
-                Some(node) => Rejection::Moved(slot, node.cluster.unbracketed()),
-                None => Rejection::Down,
-            },
             Failure::Down if self.routes.partition_of_slot(slot).is_loading() => Rejection::Loading,
             Failure::Down => Rejection::Down,
             Failure::KeysMoved => Rejection::KeysMoved,

@@ -6,17 +6,13 @@ use super::Router;
 use crate::batch::Failure;
 use larder_base::ids::NodeNo;
 use larder_cluster::routing::routes::Routes;
-use larder_engine::client::PortKind;
 use larder_replication::partition::{Partition, Refusal, Role};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a command on the client port looks for a leader.
-const CLIENT_PORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a command on the cluster port waits until a leader is known.
-const CLUSTER_PORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a command looks for a leader.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a command looks for a leader right after another one failed to find it: an application must not hang on a
 /// leader that has a majority, and still refuses.
@@ -48,7 +44,6 @@ pub(crate) struct LeaderSearch {
     pub partition: Arc<Partition>,
     /// The node that the last refusal has named.
     pub hint: Option<NodeNo>,
-    pub port: PortKind,
     /// Whether it gives up after the fewest retries, which says nothing about the partition.
     pub is_brief: bool,
     /// Whether a follower might have served it.
@@ -74,8 +69,6 @@ enum NextStep {
 /// What the next step depends on.
 #[derive(Clone, Copy)]
 struct Circumstances {
-    me: NodeNo,
-    port: PortKind,
     may_wait_for_locks: bool,
     is_first_read: bool,
 }
@@ -84,9 +77,6 @@ fn next_step(refusal: Refusal, given: Circumstances) -> NextStep {
     match refusal {
         // It has waited in the lock queue.
         Refusal::Locked if given.may_wait_for_locks => NextStep::Resend(None),
-        Refusal::NotLeader(Some(leader)) if given.port == PortKind::Cluster && leader != given.me => {
-            NextStep::Fail(Failure::Elsewhere(leader))
-        }
         // A follower in this node's zone may have refused it.
         Refusal::NotLeader(leader @ Some(_)) if given.is_first_read => NextStep::Resend(leader),
         Refusal::NotLeader(leader) => NextStep::Pause(leader),
@@ -97,11 +87,10 @@ fn next_step(refusal: Refusal, given: Circumstances) -> NextStep {
 impl LeaderSearch {
     /// For a request that came at boot time `now_ns`.
     #[inline]
-    pub fn new(partition: &Arc<Partition>, port: PortKind, now_ns: u64) -> Self {
+    pub fn new(partition: &Arc<Partition>, now_ns: u64) -> Self {
         let mut search = Self {
             partition: Arc::clone(partition),
             hint: None,
-            port,
             is_brief: false,
             is_read: false,
             is_keyed: true,
@@ -116,11 +105,8 @@ impl LeaderSearch {
     /// Gives the search its full time again, after a wait for something other than the leader.
     #[inline]
     pub fn restart(&mut self, now_ns: u64) {
-        let timeout = match self.port {
-            _ if self.partition.availability.has_search_failed(now_ns) => TIMEOUT_AFTER_FAILED_SEARCH,
-            PortKind::Client | PortKind::Sentinel => CLIENT_PORT_TIMEOUT,
-            PortKind::Cluster => CLUSTER_PORT_TIMEOUT,
-        };
+        let has_failed = self.partition.availability.has_search_failed(now_ns);
+        let timeout = if has_failed { TIMEOUT_AFTER_FAILED_SEARCH } else { SEARCH_TIMEOUT };
         (self.begun_ns, self.deadline_ns, self.retries) = (now_ns, now_ns + timeout.as_nanos() as u64, 0);
     }
 
@@ -143,8 +129,6 @@ impl LeaderSearch {
     async fn prepare_retry(&mut self, router: &Router, refusal: Refusal) -> Result<(), Failure> {
         let now_ns = router.now().boot_ns;
         let given = Circumstances {
-            me: router.routes.me(),
-            port: self.port,
             may_wait_for_locks: !self.is_brief && now_ns < self.begun_ns + LOCK_TIMEOUT_NS,
             is_first_read: self.is_read && self.retries == 0,
         };
@@ -191,19 +175,15 @@ mod tests {
 
     #[test]
     fn every_refusal_has_its_next_step() {
-        let (me, other) = (NodeNo(1), NodeNo(2));
-        let plain = Circumstances { me, port: PortKind::Client, may_wait_for_locks: true, is_first_read: false };
-        let cluster = Circumstances { port: PortKind::Cluster, ..plain };
+        let (other, plain) = (NodeNo(2), Circumstances { may_wait_for_locks: true, is_first_read: false });
         let read = Circumstances { is_first_read: true, ..plain };
         let rows = [
             (Refusal::NotLeader(Some(other)), plain, Pause(Some(other))),
             (Refusal::NotLeader(Some(other)), read, Resend(Some(other))),
-            (Refusal::NotLeader(Some(other)), cluster, Fail(Failure::Elsewhere(other))),
-            (Refusal::NotLeader(Some(me)), cluster, Pause(Some(me))),
             (Refusal::NotLeader(None), read, Pause(None)),
             (Refusal::Locked, plain, Resend(None)),
             (Refusal::Locked, Circumstances { may_wait_for_locks: false, ..plain }, Fail(Failure::Locked)),
-            (Refusal::NoReplica, cluster, Pause(None)),
+            (Refusal::NoReplica, plain, Pause(None)),
             (Refusal::Unreachable, plain, Pause(None)),
             (Refusal::Misrouted, plain, Pause(None)),
             (Refusal::OutOfMemory, plain, Fail(Failure::OutOfMemory)),

@@ -15,7 +15,6 @@ use bytes::{Bytes, BytesMut};
 use futures::future::select_all;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_engine::CommandSpec;
-use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::AWAIT;
@@ -79,16 +78,15 @@ impl Command {
 }
 
 impl Waits {
-    /// Runs a blocking command of the client port, wherever its keys are now or while it waits.
+    /// Runs a blocking command, wherever its keys are now or while it waits.
     pub async fn wait_anywhere(&self, mut wait: Wait, mut spans: bool) -> WaitResult {
         loop {
             if !spans {
                 match self.run_waiting(&mut wait).await {
-                    (Delivery::Failed(Failure::KeysSpread), _) if wait.port == PortKind::Client => {}
+                    (Delivery::Failed(Failure::KeysSpread), _) => {}
                     result => return result,
                 }
             }
-            wait.port = PortKind::Client;
             match Box::pin(self.wait_across(&mut wait)).await {
                 Ok(Some(result)) => return result,
                 Ok(None) => {}

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::ids::PartitionId;
 use larder_cluster::routing::routes::{Forward, ForwardKind};
-use larder_engine::client::PortKind;
 use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::ops::ControlFlow;
@@ -44,11 +43,7 @@ impl Waits {
     /// The number of followers that hold the connection's writes: the minimum over the `written` partitions.
     pub async fn count(&self, written: &[PartitionId], query: FollowerQuery) -> Result<i64, Failure> {
         let counts = written.iter().map(|id| {
-            let mut search = LeaderSearch::new(
-                self.router.home(self.router.partition(*id)),
-                PortKind::Client,
-                self.router.now().boot_ns,
-            );
+            let mut search = LeaderSearch::new(self.router.home(self.router.partition(*id)), self.router.now().boot_ns);
             search.is_keyed = false;
             search.run(&self.router, CountRequest { waits: self, query })
         });

@@ -44,7 +44,6 @@ pub type WaitResult = (Delivery, Option<Unblock>);
 pub struct Wait {
     pub partition: Arc<Partition>,
     pub wanted: BlockedCommand,
-    pub port: PortKind,
     /// In boot time.
     pub deadline_ns: Option<u64>,
     pub client: Arc<Client>,
@@ -99,7 +98,6 @@ impl LeaderRequest for WaitRequest<'_> {
                 return Ok(ControlFlow::Break((Delivery::Applied(wait.wanted.nothing()), why)));
             }
             if refusal == Refusal::Misrouted && router.has_migrated(wait.partition.id(), wait.wanted.batch()).await {
-                wait.port = PortKind::Client;
                 return Err(Failure::KeysSpread);
             }
             let now_ns = router.now().boot_ns;
@@ -135,7 +133,7 @@ impl Waits {
     pub(crate) async fn run_waiting(&self, wait: &mut Wait) -> WaitResult {
         let now = self.router.now();
         wait.wanted.came_at(now.wall());
-        let search = LeaderSearch::new(&wait.partition, wait.port, now.boot_ns);
+        let search = LeaderSearch::new(&wait.partition, now.boot_ns);
         let result = search.run(&self.router, WaitRequest { waits: self, wait }).await;
         result.unwrap_or_else(|failure| (Delivery::Failed(failure), None))
     }
@@ -162,12 +160,12 @@ impl Waits {
                     Refusal::NotLeader(leader) => Role::Follower(leader),
                     _ => Role::Absent,
                 };
-                match (search.leader(&self.router.routes, role), wait.port) {
-                    (Some(leader), PortKind::Client) => {
+                match search.leader(&self.router.routes, role) {
+                    Some(leader) => {
                         self.resolve_arguments(wait).await?;
                         self.wait_there(leader, wait).await
                     }
-                    (leader, _) => (SubBatchOutcome::Refused(Refusal::NotLeader(leader)), None),
+                    None => (SubBatchOutcome::Refused(Refusal::NotLeader(None)), None),
                 }
             }
         })
@@ -178,7 +176,7 @@ impl Waits {
     pub(crate) async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
         let Some(query) = wait.wanted.question() else { return Ok(()) };
         let Ok(batch) = EncodedBatch::inspect(query, wait.partition.seed()) else { return Ok(()) };
-        let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: wait.port, whole: true };
+        let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: PortKind::Client, whole: true };
         match self.coordinator.deliver(&routed, self.router.now()).await {
             Delivery::Applied(replies) => wait.wanted.answered(replies.get(0), self.router.now().wall()),
             Delivery::Failed(Failure::KeysMoved) => return Err(Failure::KeysSpread),

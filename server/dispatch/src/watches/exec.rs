@@ -27,7 +27,7 @@ impl Watches {
             WatchLocation::Lost => (None, None),
         };
         let request = ExecRequest { watches: self, routed, watch, there, here, tries: 0, now };
-        let search = LeaderSearch::new(&routed.partition, routed.port, now.boot_ns);
+        let search = LeaderSearch::new(&routed.partition, now.boot_ns);
         search.run(&self.router, request).await.unwrap_or_else(Delivery::Failed)
     }
 }
@@ -110,7 +110,7 @@ impl LeaderRequest for ExecRequest<'_> {
         if self.tries == 1 {
             search.restart(router.now().boot_ns);
         }
-        // The watch decides where the transaction goes, so neither hints nor redirections apply.
+        // The watch decides where the transaction goes, so hints do not apply.
         Ok(ControlFlow::Continue(Refusal::NotLeader(None)))
     }
 }

@@ -13,7 +13,6 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::transactions::WATCH;
-use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::reads::AGE;
@@ -72,17 +71,10 @@ impl Watches {
         1 << 62 | self.next_session.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Runs a connection's first WATCH in a partition, on whichever node leads that. The client came by `port`, and is
-    /// sent to the leader if it `redirects`.
-    pub async fn begin(
-        &self,
-        command: WatchCommand<'_>,
-        session: u64,
-        port: PortKind,
-        redirects: bool,
-    ) -> Result<WatchLocation, Failure> {
-        let search = LeaderSearch::new(command.partition, port, self.router.now().boot_ns);
-        search.run(&self.router, WatchRequest { watches: self, command, session, redirects }).await
+    /// Runs a connection's first WATCH in a partition, on whichever node leads that.
+    pub async fn begin(&self, command: WatchCommand<'_>, session: u64) -> Result<WatchLocation, Failure> {
+        let search = LeaderSearch::new(command.partition, self.router.now().boot_ns);
+        search.run(&self.router, WatchRequest { watches: self, command, session }).await
     }
 
     /// Adds keys to a watch.
@@ -255,7 +247,6 @@ struct WatchRequest<'a> {
     watches: &'a Watches,
     command: WatchCommand<'a>,
     session: u64,
-    redirects: bool,
 }
 
 impl LeaderRequest for WatchRequest<'_> {
@@ -275,7 +266,6 @@ impl LeaderRequest for WatchRequest<'_> {
             Err((role, _)) => role,
         };
         match search.leader(&router.routes, role) {
-            Some(leader) if self.redirects => Err(Failure::Elsewhere(leader)),
             Some(leader)
                 if watches.watch_there(leader, command, ForwardKind::Watch { session: self.session }).await =>
             {

@@ -153,17 +153,25 @@ pub struct Message<'a> {
     pub topic: Topic,
     pub channel: &'a [u8],
     pub payload: &'a [u8],
-    /// The slot of its key, if it is a keyspace notification from another node. Clients of the cluster port
-    /// subscribe at every master, so they receive it only if they follow that slot on this node.
-    pub remote_slot: Option<larder_protocol::Slot>,
+    /// Set if it is a keyspace notification.
+    pub key_slot: Option<KeySlot>,
     /// The buffer that contains channel and payload, if a long message may reference it instead of copying.
     pub buffer: Option<&'a Bytes>,
+}
+
+/// The slot of a notification's key. Cluster clients subscribe at every master, so they receive it only where they
+/// follow that slot.
+#[derive(Debug, Clone, Copy)]
+pub struct KeySlot {
+    pub slot: larder_protocol::Slot,
+    /// Whether this node's cluster port has the slot now, and whether its replica port has.
+    pub is_here: [bool; 2],
 }
 
 impl<'a> Message<'a> {
     /// A message that is published on this node.
     pub fn new(topic: Topic, channel: &'a [u8], payload: &'a [u8]) -> Self {
-        Self { topic, channel, payload, remote_slot: None, buffer: None }
+        Self { topic, channel, payload, key_slot: None, buffer: None }
     }
 
     /// The bytes of its channel and payload.

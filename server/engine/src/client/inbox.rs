@@ -2,7 +2,7 @@
 
 use crate::bus::message::{Message, Topic};
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_base::ids::PartitionId;
+use larder_base::shards::Endpoint;
 use larder_base::topology::Topology;
 use larder_protocol::{ProtocolVersion, ReplyBuffer, Slot};
 use parking_lot::Mutex;
@@ -190,16 +190,13 @@ impl Inbox {
         self.names.lock()[topic as usize].contains(name)
     }
 
-    /// Makes the client receive the keyspace notifications of the partitions that this node leads now, even after their
-    /// leaders change.
-    pub fn follow_led_partitions(&self, topology: &Topology) {
-        let led = (0..).zip(&topology.owners).filter(|(_, owners)| owners.leader == Some(topology.me));
-        self.followed.lock().extend(
-            led.filter_map(|(id, _)| topology.slots.range_of(PartitionId(id))).map(|slots| (slots.start, slots.end)),
-        );
+    /// Makes the client receive the keyspace notifications of the slots that `here` has now, even after they move.
+    pub fn follow_slots_of(&self, here: Endpoint, topology: &Topology) {
+        let own = topology.slots.ranges().into_iter().filter(|(_, partition)| topology.answers_for(here, *partition));
+        self.followed.lock().extend(own.map(|(slots, _)| (slots.start, slots.end)));
     }
 
-    /// See [`Inbox::follow_led_partitions`].
+    /// See [`Inbox::follow_slots_of`].
     pub(crate) fn follows(&self, slot: Slot) -> bool {
         self.followed.lock().iter().any(|(first, end)| (*first..*end).contains(&slot))
     }
@@ -368,7 +365,7 @@ impl SharedMessage {
 
     pub(super) fn message(&self) -> Message<'_> {
         let Self { topic, channel, payload, .. } = self;
-        Message { topic: *topic, channel, payload, remote_slot: None, buffer: None }
+        Message { topic: *topic, channel, payload, key_slot: None, buffer: None }
     }
 }
 
@@ -389,7 +386,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn message(payload: &[u8]) -> Message<'_> {
-        Message { topic: Topic::Channel, channel: b"c", payload, remote_slot: None, buffer: None }
+        Message { topic: Topic::Channel, channel: b"c", payload, key_slot: None, buffer: None }
     }
 
     proptest! {

@@ -19,6 +19,8 @@ use address::Address;
 use bytes::Bytes;
 use client_memory::{ClientMemory, ClientMemoryKind};
 use inbox::Inbox;
+use larder_base::ids::NodeNo;
+use larder_base::shards::Endpoint;
 use larder_protocol::ProtocolVersion;
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -201,9 +203,20 @@ impl Client {
         self.port.store(port as u8, Ordering::Relaxed);
     }
 
-    /// Whether it came through the cluster port.
+    /// Whether it came through the cluster port or the replica port.
     pub fn uses_cluster_port(&self) -> bool {
-        self.port.load(Ordering::Relaxed) == PortKind::Cluster as u8
+        self.port.load(Ordering::Relaxed) == PortKind::Cluster as u8 || self.uses_replica_port()
+    }
+
+    pub fn uses_replica_port(&self) -> bool {
+        self.port.load(Ordering::Relaxed) == PortKind::Replica as u8
+    }
+
+    /// Whether it has named this library: by CLIENT SETINFO, or in its name, as in `HOST(SE.Redis-v2.8.58)`.
+    pub fn is_library(&self, library: &str) -> bool {
+        let labels = self.labels.lock();
+        let names = |label: &[u8]| label.windows(library.len()).any(|part| part == library.as_bytes());
+        names(&labels.library_name) || names(&labels.name)
     }
 
     /// Whether it came through the Sentinel port.
@@ -393,18 +406,32 @@ impl Client {
 pub enum PortKind {
     /// Any node serves any key, by forwarding; never MOVED.
     Client,
-    /// Replies MOVED and ASK as Redis Cluster does.
+    /// Replies MOVED as Redis Cluster does.
     Cluster,
+    /// Like the cluster port, but shown to cluster clients as a server of its own: see [`larder_base::shards`].
+    Replica,
     /// Answers only as a Redis Sentinel: see [`sentinel`](crate::sentinel).
     Sentinel,
 }
 
 impl PortKind {
+    /// Whether its clients are cluster clients.
+    #[inline]
+    pub fn is_cluster(self) -> bool {
+        matches!(self, Self::Cluster | Self::Replica)
+    }
+
+    /// What cluster clients take this port of node `me` for. They know the client port by the cluster port.
+    #[inline]
+    pub fn endpoint(self, me: NodeNo) -> Endpoint {
+        Endpoint { node: me, is_replica_port: self == Self::Replica }
+    }
+
     /// The `redis_mode` that clients of this port see.
     pub fn redis_mode(self) -> &'static str {
         match self {
             Self::Client => "standalone",
-            Self::Cluster => "cluster",
+            Self::Cluster | Self::Replica => "cluster",
             Self::Sentinel => "sentinel",
         }
     }

@@ -26,7 +26,7 @@ pub use activity::{ClusterWorkload, Event, Events, Workload};
 pub use admin::{ClusterAdmin, resolve_node, state_word};
 pub use bus::{Bus, Link};
 pub use clients::Clients;
-pub use connection_handler::{ConnectionContext, OnConnection};
+pub use connection_handler::{ConnectionContext, NO_CLUSTER, OnConnection};
 pub use hit_forecast::{HitForecast, HitForecastPoint};
 pub use metadata::{CatalogOutcome, MergeError, Metadata, UpdateError};
 pub use persistence::{CheckpointRequest, Persistence, PersistenceStats, WalStats};
@@ -56,11 +56,6 @@ pub trait NodePort:
 
     /// The cluster as this node currently knows it.
     fn topology(&self) -> Arc<Topology>;
-
-    /// Whether a key is in the partition of an affinity group.
-    fn is_grouped(&self, _key: &[u8]) -> bool {
-        false
-    }
 
     fn settings(&self) -> &Settings;
 

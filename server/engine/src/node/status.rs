@@ -141,6 +141,9 @@ pub struct NodeReport {
     /// The highest database beyond its setting `databases` that has keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hidden_database: Option<u16>,
+    /// Whether one of its Sentinel clients needs `sentinel-replica-role slave`, which is not set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_replica_role: bool,
     /// Its setting `maxmemory`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxmemory: Option<u64>,

@@ -64,7 +64,7 @@ pub async fn receive(node: &dyn NodePort, from: NodeNo, peer: &BusPeer, batch: &
         match bus_message {
             BusMessage::Message { topic, channel, payload } => {
                 let buffer = (payload.len() >= OWN_BUFFER_BYTES).then_some(batch);
-                receivers += deliver(node, Message { topic, channel, payload, remote_slot: None, buffer });
+                receivers += deliver(node, Message { topic, channel, payload, key_slot: None, buffer });
             }
             BusMessage::Subscribers { topic, name, number } => {
                 change(&|remote_subscriptions| remote_subscriptions.set(topic, name, number))

@@ -33,7 +33,7 @@ pub fn ask(context: &ConnectionContext<'_>, request: PeerRequest) -> BoxFuture<'
             None
         }
         PortKind::Client => context.node.ask_other_nodes(&request),
-        PortKind::Cluster | PortKind::Sentinel => None,
+        PortKind::Cluster | PortKind::Replica | PortKind::Sentinel => None,
     };
     match others {
         None => Box::pin(ready(vec![here])),

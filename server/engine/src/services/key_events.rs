@@ -13,12 +13,14 @@
 //! The same events drive the invalidations of client-side caching ([`crate::tracking`]).
 
 use super::delivery;
-use crate::bus::message::{Message, Topic};
+use crate::bus::message::{KeySlot, Message, Topic};
 use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
 use bytes::{Buf, BufMut};
 use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
+use larder_base::shards::{AGREEMENT_NS, Endpoint};
+use larder_base::topology::Topology;
 use larder_config::key_events::Classes;
 use larder_keyspace::changes::each_field;
 use larder_protocol::slot_of;
@@ -66,11 +68,20 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
     if !encoded.is_empty() {
         clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere);
     }
-    for event in events.iter().filter(|event| here && is_published(event)) {
-        // On the cluster port, the events of a grouped key come from the master of its slot alone.
-        let slot = node.is_grouped(&event.key).then(|| slot_of(&event.key));
+    let Some(topology) = here.then(|| node.topology()) else { return };
+    for event in events.iter().filter(|event| is_published(event)) {
+        let slot = key_slot(node, &topology, &event.key);
         deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, &event.fields, slot);
     }
+}
+
+fn key_slot(node: &dyn NodePort, topology: &Topology, key: &[u8]) -> KeySlot {
+    let (slot, ports) = (slot_of(key), [Endpoint::cluster_port(topology.me), Endpoint::replica_port(topology.me)]);
+    let (partition, now_ns) = (topology.partition_of(slot), (node.env().boot_ns)());
+    // A new master may learn of the slot later than the former one.
+    let has =
+        |here| topology.answers_for(here, partition) || topology.was_master(here, partition, AGREEMENT_NS, now_ns);
+    KeySlot { slot, is_here: ports.map(has) }
 }
 
 /// Changed keys, each with the client of this node that has changed it, or 0.
@@ -113,7 +124,7 @@ fn deliver(
     name: &[u8],
     key: &[u8],
     fields: &[u8],
-    remote_slot: Option<larder_protocol::Slot>,
+    key_slot: KeySlot,
 ) {
     let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
         let mut channel = SmallVec::<[u8; 128]>::from_slice(kind);
@@ -121,7 +132,7 @@ fn deliver(
         channel.extend_from_slice(b"__:");
         channel.extend_from_slice(name);
         let (topic, channel) = (Topic::Channel, &channel);
-        delivery::deliver(node, Message { topic, channel, payload, remote_slot, buffer: None });
+        delivery::deliver(node, Message { topic, channel, payload, key_slot: Some(key_slot), buffer: None });
     };
     if classes.has(Classes::BY_KEY) {
         publish(b"__keyspace@", key, name);
@@ -162,7 +173,7 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
         clients.tracking.changed(clients, &changes);
     }
     if clients.subscriptions.want_key_events() {
-        let mut next_fields: &[u8] = &[];
+        let (mut next_fields, topology): (&[u8], _) = (&[], node.topology());
         for (database, _, name, key) in decode(events) {
             if name == FIELDS.as_bytes() {
                 next_fields = key;
@@ -170,7 +181,7 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
             }
             let fields = std::mem::take(&mut next_fields);
             if !name.is_empty() && name != CLEARED.as_bytes() {
-                deliver(node, classes, database, name, key, fields, Some(slot_of(key)));
+                deliver(node, classes, database, name, key, fields, key_slot(node, &topology, key));
             }
         }
     }

@@ -92,6 +92,8 @@ pub struct CommandSpec {
     pub has_deferred_reply: bool,
     /// Whether CLIENT PAUSE never holds it.
     pub passes_pause: bool,
+    /// Whether a standalone Redis refuses it, and so does the client port under `cluster-discovery no`.
+    pub is_discovery: bool,
     /// Whether a connection beyond `maxclients` may send it: what `larder status` and similar tools need.
     pub beyond_maxclients: bool,
     /// Whether it runs on all nodes, also from the cluster port, and is never retried: a partial or repeated run would
@@ -296,6 +298,7 @@ impl CommandSpec {
         for_subscribers: false,
         has_deferred_reply: false,
         passes_pause: false,
+        is_discovery: false,
         beyond_maxclients: false,
         once_everywhere: false,
         stores_pairs: false,

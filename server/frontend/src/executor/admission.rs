@@ -3,10 +3,9 @@
 //! 1. The command is known ([`ClientExecutor::refuse_unknown`]).
 //! 2. It passes the [`gates`].
 //! 3. No script is busy, and it is no write behind one that has met an outage.
-//! 4. CLIENT PAUSE does not hold it back.
-//! 5. After MULTI, it can be queued ([`ClientExecutor::admit_to_queue`]).
-//! 6. On the cluster port, this node serves its slot ([`Runner::moved`]). That is checked last, with the role
-//!    that was read under the lock in which the command would run.
+//! 4. For a cluster client, this port serves its slot (`runner::redirects`).
+//! 5. CLIENT PAUSE does not hold it back.
+//! 6. After MULTI, it can be queued ([`ClientExecutor::admit_to_queue`]).
 //!
 //! An admitted command may still have to wait for the pending ones (`pipeline-order`): sub-batches are delivered
 //! concurrently, and a command that can be answered locally runs before all of them.
@@ -65,7 +64,7 @@ impl ClientExecutor {
         }
     }
 
-    /// Makes checks 2 to 4 for the command at position `at` of the batch. Returns `None` if it is admitted; otherwise
+    /// Makes checks 2 to 5 for the command at position `at` of the batch. Returns `None` if it is admitted; otherwise
     /// it was refused, or has to be retried.
     #[inline]
     pub(super) fn admit<'a>(
@@ -108,10 +107,25 @@ impl ClientExecutor {
                 candidate.entry = entry.for_rest(self.runner.dispatcher.node.level());
             }
         }
+        if self.runner.cluster.is_some()
+            && !self.continues_transaction(candidate)
+            && let Some(moved) = self.runner.redirect(candidate)
+        {
+            self.reject(entry, moved, args, out);
+            return Some(Next::Done);
+        }
         if self.is_paused(candidate.entry, args) {
             return Some(Next::Retry(Prerequisite::EndOfPause { writes: self.writes(candidate.entry, args) }));
         }
         None
+    }
+
+    /// Whether a command belongs to a transaction that this port has begun to serve. That stays if its slot moves.
+    fn continues_transaction(&self, candidate: &Candidate<'_>) -> bool {
+        let Some(transaction) = &self.transaction else { return false };
+        let is_accepted = transaction.place.is_some() || !self.watches.all.is_empty();
+        // After READONLY, a replica has accepted the reads.
+        is_accepted && (transaction.writes || !self.runner.session.readonly || !candidate.entry.is_write())
     }
 
     #[inline]
@@ -177,10 +191,6 @@ impl ClientExecutor {
             // Watched keys are checked when the sub-batch is applied. This command might have to run before that.
             Keys::None if matches!(entry.spec.handler, Handler::WriteAll(..)) && !self.watches.all.is_empty() => {
                 Err(Rejection::NotInTransaction)
-            }
-            Keys::OnePartition(place) if self.runner.session.port == PortKind::Cluster => {
-                let partition = self.runner.dispatcher.partition(place.partition);
-                self.runner.moved(entry, partition, partition.role(), place).map_or(Ok(()), Err)
             }
             _ => Ok(()),
         }

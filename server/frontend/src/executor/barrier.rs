@@ -16,7 +16,6 @@ use larder_dispatch::cache::lookup::{Answer, Request};
 use larder_dispatch::cache::{CacheSteps, Sender};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::{is_busy_reply, is_outage_reply};
-use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
@@ -227,13 +226,10 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let (spec, args) = (candidate.entry.spec, candidate.args);
-        let mut sender =
-            Sender { options: self.runner.options(), client: self.runner.client_id, port: PortKind::Client };
+        let sender = Sender { options: self.runner.options(), client: self.runner.client_id };
         self.runner.meter.stop();
         let done = if candidate.entry.is_data() {
             let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::BadKeys) };
-            let partition = self.runner.dispatcher.partition(place.partition);
-            sender.port = self.runner.port_for(partition, candidate.entry.is_write());
             match Lookup::parse(spec, args, self.runner.dispatcher.node.level()) {
                 Ok(lookup) => return self.look_up(sender, &lookup, place.slot, out).await,
                 Err(error) => Err(error),

@@ -70,13 +70,7 @@ impl ClientExecutor {
         let dispatcher = Arc::clone(&self.runner.dispatcher);
         let deadline_ns = dispatcher.router.deadline_ns(wanted.wait());
         let (partition, client) = (dispatcher.partition(place.partition), &self.runner.session.client);
-        let wait = Wait {
-            partition: Arc::clone(partition),
-            wanted,
-            port: self.runner.port_for(partition, candidate.entry.is_write()),
-            deadline_ns,
-            client: Arc::clone(client),
-        };
+        let wait = Wait { partition: Arc::clone(partition), wanted, deadline_ns, client: Arc::clone(client) };
         if candidate.entry.is_write() {
             self.runner.written.mark(partition.id());
         }

@@ -21,7 +21,6 @@ use larder_keyspace::key_map::{KeyMap, Place};
 use larder_protocol::{Args, Flags, KeySpec};
 use larder_replication::partition::{Partition, Role};
 use std::num::NonZeroU64;
-use std::sync::Arc;
 
 /// A command on its way through the gates.
 pub(super) struct Candidate<'a> {
@@ -237,22 +236,23 @@ fn place_together(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
         candidate.keys = Keys::OnePartition(state.map.place(key));
     } else if entry.spec.keys != KeySpec::None {
         if matches!(entry.spec.handler, Handler::Connection(_)) {
-            // Shard channels. They are in no partition; cluster clients expect one slot in each command.
-            let is_bound = state.session.port == PortKind::Cluster;
+            // Shard channels. They are in no partition; cluster clients expect one slot in each command. But Lettuce
+            // renews all subscriptions of a connection in one, and would lose them.
+            let is_bound = state.session.port.is_cluster()
+                && (candidate.args.len() <= 2
+                    || entry.name != "ssubscribe"
+                    || !state.session.client.is_library("Lettuce"));
             return if is_bound { where_keys_are(state, candidate).map(drop) } else { Ok(()) };
         }
         candidate.keys = where_keys_are(state, candidate)?;
     }
-    let has_no_key = entry.spec.runs_scripts && candidate.args.get(KEYS_OF_SCRIPTS) == Some(b"0");
-    if has_no_key && state.session.port == PortKind::Cluster {
-        // A script without keys runs on the node that received it, as in Redis Cluster.
-        let led = |partition: &&Arc<Partition>| matches!(partition.role(), Role::Solo | Role::Leader);
-        let partitions = state.dispatcher.routes.partitions();
-        if let Some(partition) = partitions.iter().find(led) {
-            candidate.keys = Keys::OnePartition(Place {
-                slot: state.map.first_slot(partition.id()),
-                partition: state.map.holder(partition.id()),
-            });
+    if state.session.port.is_cluster() && is_script_without_keys(candidate) {
+        // It has the keys of the node that received it, as in Redis Cluster.
+        let topology = state.dispatcher.routes.topology();
+        let here = state.session.port.endpoint(topology.me);
+        if let Some(partition) = topology.slots.partitions().find(|partition| topology.answers_for(here, *partition)) {
+            let slot = state.map.first_slot(partition);
+            candidate.keys = Keys::OnePartition(Place { slot, partition: state.map.holder(partition) });
         }
     }
     // All keys of a transaction, and those it watches, are in one slot in sharded mode.
@@ -282,6 +282,11 @@ fn place_together(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
         return Err(Rejection::CrossSlot);
     }
     Ok(())
+}
+
+#[inline]
+pub(super) fn is_script_without_keys(candidate: &Candidate<'_>) -> bool {
+    candidate.entry.spec.runs_scripts && candidate.args.get(KEYS_OF_SCRIPTS) == Some(b"0")
 }
 
 /// Places a command that needs several slots in sharded mode.

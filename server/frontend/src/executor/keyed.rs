@@ -17,7 +17,7 @@ use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
 use larder_protocol::{CommandBatch, Flags, ReplyBuffer};
-use larder_replication::partition::{LockedState, Partition, PartitionGuard, Role, SharedGuard};
+use larder_replication::partition::{LockedState, Partition, PartitionGuard, SharedGuard};
 
 /// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
 const HOLD_ARGUMENTS_MAX: usize = 128;
@@ -47,8 +47,8 @@ enum HoldEnd {
     Continues,
     /// The command is answered, but not yet shown to MONITOR; with the commands that its script called.
     Monitored(Vec<Bytes>),
-    /// The command in turn has not run. The role is this node's, if the lock was taken.
-    NotRun(PartitionId, Option<Role>),
+    /// The command in turn has not run.
+    NotRun(PartitionId),
 }
 
 /// One of the two ways to lock a partition.
@@ -114,7 +114,7 @@ impl ClientExecutor {
         // Replies behind a placeholder are moved when it is filled, so they must be whole.
         out.allow_sharing(self.is_streamed && self.outstanding.pending.is_empty());
         loop {
-            let (partition, role) = match self.lock_and_run(&mut command, options, rest, out) {
+            let partition = match self.lock_and_run(&mut command, options, rest, out) {
                 HoldEnd::Continues => continue,
                 HoldEnd::Answered => break,
                 HoldEnd::Monitored(calls) => {
@@ -122,16 +122,11 @@ impl ClientExecutor {
                     self.runner.show_all(calls);
                     break;
                 }
-                HoldEnd::NotRun(partition, role) => (partition, role),
+                HoldEnd::NotRun(partition) => partition,
             };
             out.allow_sharing(false);
             let (place, args) = (command.place, command.data.args);
-            if let Some(moved) =
-                role.and_then(|role| self.runner.moved(entry, self.runner.dispatcher.partition(partition), role, place))
-            {
-                self.runner.fail(entry, &moved, args, out);
-                break;
-            } else if self.lacks_script(entry, args, rest.at - 1) {
+            if self.lacks_script(entry, args, rest.at - 1) {
                 self.runner.meter.take_back();
                 return Next::Retry(Prerequisite::Script);
             }
@@ -164,11 +159,8 @@ impl ClientExecutor {
             self.runner.written.mark(id);
         }
         // Once the partition has a sub-batch, later commands join it, which keeps their order.
-        if !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id) {
-            return HoldEnd::NotRun(id, None);
-        }
-        if partition.is_absent() {
-            return HoldEnd::NotRun(id, Some(Role::Absent));
+        if !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id) || partition.is_absent() {
+            return HoldEnd::NotRun(id);
         }
         if command.entry.shares_lock
             && partition.is_worth_sharing()
@@ -177,7 +169,7 @@ impl ClientExecutor {
             return end;
         }
         // The command in turn may be a later one by now, but its partition is the same.
-        self.run_under_lock::<Exclusive>(command, options, rest, out).unwrap_or(HoldEnd::NotRun(id, None))
+        self.run_under_lock::<Exclusive>(command, options, rest, out).unwrap_or(HoldEnd::NotRun(id))
     }
 
     #[inline(never)]
@@ -213,8 +205,7 @@ impl ClientExecutor {
                 guard.keyspace.note_located((command.place.slot, hash));
             }
             let is_estimated = entry.needs_estimate(args) && !entry.spec.runs_scripts;
-            let work =
-                ClientCommand { needs_estimate: is_estimated, ..self.runner.local_work(command.data, id, options) };
+            let work = ClientCommand { needs_estimate: is_estimated, ..self.runner.local_work(command.data, options) };
             let Ok(cost @ ..=OFFLOAD_COST) = check_local(&mut guard, partition, &work, self.runner.cached.now.boot_ns)
             else {
                 break;
@@ -262,7 +253,7 @@ impl ClientExecutor {
             }
             Mode::serve_blocked(&mut guard);
         }
-        Some(HoldEnd::NotRun(id, Some(guard.role)))
+        Some(HoldEnd::NotRun(id))
     }
 
     /// Whether the next command is known to have its key in this partition.
@@ -307,6 +298,11 @@ impl ClientExecutor {
             && self.runner.session.tracked.is_none()
             && self.runner.session.reply_mode.is_on()
             && !self.runner.session.asking
+            && self
+                .runner
+                .cluster
+                .as_ref()
+                .is_none_or(|it| it.target(place.slot, self.runner.cached.now.boot_ns).is_none())
             && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
             && gates::admits_again(&self.gate_state(), entry, args, writes);
         if may_follow {

@@ -487,6 +487,9 @@ impl ClientExecutor {
     #[inline]
     fn read_routes(&mut self) {
         let routes = &self.runner.dispatcher.routes;
+        if let Some(view) = &mut self.runner.cluster {
+            view.refresh(routes);
+        }
         if !routes.is_current(&self.runner.cached.map) && self.transaction.is_none() {
             self.runner.read_key_map();
             self.prefetcher.clear();

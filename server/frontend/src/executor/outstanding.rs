@@ -3,7 +3,7 @@
 use super::keyed::Cursor;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pieces::{deliver_pieces, is_divisible};
-use super::runner::redirection;
+use super::runner::redirects::ReplicaReader;
 use super::runner::reply_window::{Round, release_spare};
 use super::shared_writes::Sharing;
 use super::{ClientExecutor, cut_reads, meter};
@@ -13,7 +13,6 @@ use larder_dispatch::Dispatcher;
 use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
-use larder_engine::client::PortKind;
 use larder_engine::exec::cost;
 use larder_engine::flow::Flow;
 use larder_engine::spec::Prepares;
@@ -153,15 +152,15 @@ impl ClientExecutor {
         mut delivered: Vec<Delivery>,
         out: &mut ReplyBuffer,
     ) -> Vec<Delivery> {
-        let is_replica_reader = self.runner.session.readonly && self.runner.session.port == PortKind::Cluster;
+        let reader = self.runner.replica_reader();
         let (dispatcher, bytes) = (&self.runner.dispatcher, reply_bytes(&delivered));
         if bytes <= cost::REPLY_BYTES_MAX {
-            fill_placeholders(dispatcher, &placeholders, &mut delivered, is_replica_reader, out);
+            fill_placeholders(dispatcher, &placeholders, &mut delivered, reader.as_ref(), out);
             return delivered;
         }
         let writer = Arc::clone(dispatcher);
         let fill = move |out: &mut ReplyBuffer| {
-            fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out);
+            fill_placeholders(&writer, &placeholders, &mut delivered, reader.as_ref(), out);
             delivered
         };
         Box::pin(dispatcher.router.write_off_core(bytes, out, fill)).await
@@ -172,12 +171,7 @@ impl ClientExecutor {
     fn route(&self, sub_batch: PendingSubBatch, whole: bool) -> RoutedBatch {
         let partition = Arc::clone(self.runner.dispatcher.partition(sub_batch.partition));
         let batch = sub_batch.into_batch(self.runner.client_id);
-        // After READONLY, reads are forwarded to the leader instead of being redirected.
-        let port = if self.runner.session.readonly && !batch.writes || !self.runner.redirects(partition.id()) {
-            PortKind::Client
-        } else {
-            self.runner.session.port
-        };
+        let port = self.runner.port_for(partition.id(), batch.writes);
         RoutedBatch { partition, batch, port, whole }
     }
 
@@ -255,7 +249,7 @@ fn fill_placeholders(
     dispatcher: &Dispatcher,
     placeholders: &[ReplyPlaceholder],
     delivered: &mut [Delivery],
-    is_replica_reader: bool,
+    reader: Option<&ReplicaReader>,
     out: &mut ReplyBuffer,
 ) {
     // If the replies go behind the output as they are, they need not be copied.
@@ -264,7 +258,7 @@ fn fill_placeholders(
     };
     if let [Delivery::Applied(replies)] = delivered
         && placeholders.iter().all(is_last)
-        && !is_replica_reader
+        && reader.is_none()
     {
         for placeholder in placeholders {
             meter::answered(&dispatcher.stats, usize::from(placeholder.command), replies.get(placeholder.index));
@@ -274,9 +268,9 @@ fn fill_placeholders(
     splice(out, placeholders, |placeholder, out| {
         let mark = out.len();
         write(dispatcher, placeholder, &delivered[placeholder.sub_batch], out);
-        if is_replica_reader
+        if let Some(reader) = reader
             && let Some(moved) =
-                redirection(dispatcher, placeholder.command.into(), placeholder.slot, &out.as_slice()[mark..])
+                reader.redirection(placeholder.command.into(), placeholder.slot, &out.as_slice()[mark..])
         {
             out.truncate(mark);
             moved.write(Args::new(&[], &[]), out);

@@ -6,7 +6,6 @@ use super::transaction::queue::Transaction;
 use larder_base::random::mix;
 use larder_dispatch::CommandEntry;
 use larder_dispatch::sampling::{describe, may_need_group};
-use larder_engine::client::PortKind;
 use larder_engine::spec::lookup::Lookup;
 use larder_engine::{Control, Handler};
 use larder_protocol::{Args, CommandBatch};
@@ -59,7 +58,7 @@ impl Sampler {
                 && operation(1, [(entry, args)]).keys.windows(2).any(|tags| tags[0] != tags[1]);
             let traffic = &mut *stats.traffic.lock();
             traffic.writes += GAP * u64::from(entry.is_write() || entry.spec.runs_scripts);
-            if runner.session.port == PortKind::Cluster {
+            if runner.session.port.is_cluster() {
                 traffic.cluster_port += GAP;
             } else {
                 traffic.client_port += GAP;

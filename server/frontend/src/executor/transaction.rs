@@ -14,7 +14,6 @@ pub(super) use queue::Transaction;
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
-use super::runner::redirection;
 use super::runner::reply_window::release_spare;
 use super::wait::count_replicas;
 use bytes::{Bytes, BytesMut};
@@ -327,11 +326,10 @@ impl ClientExecutor {
             Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Delivery::Applied(replies) => {
                 self.log_queued_commands(transaction, &replies);
-                if self.runner.session.readonly && self.runner.session.port == PortKind::Cluster && !transaction.writes
-                {
+                if let Some(reader) = self.runner.replica_reader().filter(|_| !transaction.writes) {
                     let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
                     let moved = shared.filter_map(|((queued, _), at)| {
-                        redirection(&self.runner.dispatcher, queued.entry.index, place.slot, replies.get(at))
+                        reader.redirection(queued.entry.index, place.slot, replies.get(at))
                     });
                     moved.take(1).try_for_each(Err)?;
                 }
@@ -369,7 +367,7 @@ impl ClientExecutor {
             // The mode has changed since the keys were watched.
             [_, ..] => Delivery::Dirty,
             [] => {
-                let port = self.runner.port_for(&partition, batch.writes);
+                let port = self.runner.port_for(partition.id(), batch.writes);
                 let routed = RoutedBatch { partition, batch, port, whole: true };
                 // Earlier commands of the transaction may have written, or had their keys tracked.
                 self.runner.read_clocks();

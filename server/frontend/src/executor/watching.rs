@@ -8,7 +8,6 @@ use larder_dispatch::fragments::fragments;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_dispatch::watches::WatchCommand;
-use larder_engine::client::PortKind;
 use larder_engine::client::registrations::{WatchedBytes, bytes_of};
 use larder_keyspace::key_map::Place;
 use larder_protocol::Args;
@@ -107,8 +106,7 @@ impl ConnectionWatches {
         let location = match before {
             Some(before) => watches.extend(command, session, before).await,
             None => {
-                let redirects = runner.port_for(partition, false) == PortKind::Cluster;
-                let begun = watches.begin(command, session, runner.session.port, redirects).await;
+                let begun = watches.begin(command, session).await;
                 begun.map_err(|failure| runner.dispatcher.router.rejection(failure, place.slot))?
             }
         };

@@ -37,9 +37,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// See [`Partition::has_led_lately`]. A scan of the keys of all nodes may take this long.
-const RECENT_LEADERSHIP_NS: u64 = 60_000_000_000;
-
 /// One partition on this node. Every node has one of these for every partition, with a replica of it or not.
 pub struct Partition {
     id: PartitionId,
@@ -58,8 +55,6 @@ pub struct Partition {
     pub(crate) quarantine: Arc<QuarantineSignal>,
     /// The longest value that each other replica's node can allocate, for those that have a limit.
     pub(crate) replica_headroom: Box<ReplicaHeadroom>,
-    /// The end of the last lease that this replica had; 0 if it had none.
-    led_until_ns: AtomicU64,
     pub availability: Availability,
     /// Abandoned sub-batches, which this replica refuses while it leads.
     pub(crate) fences: Fences,
@@ -206,7 +201,6 @@ impl Partition {
             announced_index: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
             read_hints: ReadHints::default(),
-            led_until_ns: AtomicU64::new(0),
             availability: Availability::default(),
             fences: Fences::default(),
             proposals: RwLock::new(None),
@@ -529,15 +523,6 @@ impl Partition {
     /// Sets the end of the lease; 0 ends it now.
     pub(crate) fn set_lease(&self, until_ns: u64) {
         self.lease_until_ns.store(until_ns, Ordering::SeqCst);
-        if until_ns != 0 {
-            self.led_until_ns.store(until_ns, Ordering::Relaxed);
-        }
-    }
-
-    /// Whether this replica has led in the minute before boot time `now_ns`.
-    pub fn has_led_lately(&self, now_ns: u64) -> bool {
-        let led_until_ns = self.led_until_ns.load(Ordering::Relaxed);
-        led_until_ns != 0 && now_ns.saturating_sub(led_until_ns) < RECENT_LEADERSHIP_NS
     }
 
     /// Hands a sub-batch to the partition's proposer. The outcome comes through `share.done`.

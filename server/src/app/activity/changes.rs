@@ -154,6 +154,7 @@ mod tests {
             state: *state,
             client: address.clone(),
             cluster: address.clone(),
+            replica: None,
             peer: address.clone(),
             weight: 1,
             zone: None,

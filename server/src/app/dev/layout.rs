@@ -11,7 +11,7 @@ use std::path::Path;
 /// others would wait in vain.
 const GRACE_SECONDS: &str = "1";
 /// Ports that are closed unless they are set.
-const OPTIONAL_PORTS: [&str; 3] = ["tls-port", "sentinel-port", "memcached-port"];
+const OPTIONAL_PORTS: [&str; 4] = ["tls-port", "replica-port", "sentinel-port", "memcached-port"];
 
 pub(in crate::app) fn command() -> Command {
     let nodes = Arg::new("nodes").long("nodes").value_name("N").default_value("3").help("Nodes");

@@ -113,13 +113,6 @@ impl NodePort for Node {
         self.cluster.routes().topology()
     }
 
-    fn is_grouped(&self, key: &[u8]) -> bool {
-        let routes = self.cluster.routes();
-        (routes.key_map_version() != 0)
-            .then(|| routes.sharded_map())
-            .is_some_and(|map| map.holds_groups(map.partition_of(key)))
-    }
-
     fn settings(&self) -> &Settings {
         &self.settings
     }

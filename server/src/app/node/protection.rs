@@ -1,6 +1,7 @@
 //! The statistics of protected keys on a running node.
 
 use super::Node;
+use crate::app::keyspace_stats::is_counted;
 use larder_base::clock;
 use larder_config::setting;
 use larder_engine::client::PortKind;
@@ -31,9 +32,9 @@ pub(super) fn report(node: &Node) -> ProtectionReport {
 
 /// Partitions without a replica here count as their leaders last reported them.
 pub(super) fn blessed_keys(node: &Node, port: PortKind) -> u64 {
+    let topology = node.cluster.routes().topology();
     let count = |partition: &Partition| match partition.role() {
-        Role::Solo | Role::Leader => blessed_in(partition),
-        _ if port == PortKind::Cluster => 0,
+        _ if !is_counted(&topology, port, partition.id()) => 0,
         Role::Absent => node.cluster.member().reported_blessings(partition.id()),
         _ => blessed_in(partition),
     };

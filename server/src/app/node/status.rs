@@ -126,6 +126,8 @@ impl Node {
             checkpoint_failure: self.cluster.replicas().retention.failure(),
             unloaded,
             hidden_database,
+            needs_replica_role: self.clients.sentinel.has_role_reader.load(std::sync::atomic::Ordering::Relaxed)
+                && !larder_engine::sentinel::reports_roles(&self.settings),
             maxmemory,
             hit_forecast,
             protection: super::protection::report(self),

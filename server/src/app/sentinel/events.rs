@@ -11,7 +11,7 @@ use larder_protocol::ReplyBuffer;
 const QUEUE_BYTES_MAX: u64 = 64 << 10;
 
 /// A channel and a message.
-pub(super) type Event = (&'static str, String);
+pub(in crate::app) type Event = (&'static str, String);
 
 /// The events for the master name `name` when the nodes change from `before` to `after`. `old` is the node that was
 /// named last, and `new` the one that is named now.
@@ -65,7 +65,7 @@ pub(super) fn deliver(clients: &Clients, events: &[Event], in_use: bool) {
     }
 }
 
-fn send(client: &Client, pattern: Option<&[u8]>, (channel, message): &Event) {
+pub(in crate::app) fn send(client: &Client, pattern: Option<&[u8]>, (channel, message): &Event) {
     if client.is_killed() {
         return;
     }

@@ -1,8 +1,9 @@
 //! Exchanges reports with the other nodes, runs the election, and publishes its result to this node's clients.
 
 use super::election::{Election, Fitness, Poll, Report};
-use super::events;
+use super::{LEAVING_TIME, close_waiting_clients, events};
 use crate::app::node::Node;
+use crate::app::reconfiguring;
 use futures::FutureExt;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
@@ -10,7 +11,7 @@ use larder_base::topology::{HostPort, NodeState};
 use larder_cluster::rpc::service;
 use larder_config::{parse_host_port, setting};
 use larder_engine::node::{ExternalReplication, NodePort};
-use larder_engine::sentinel::{DOWN_AFTER_MS, Instance, View};
+use larder_engine::sentinel::{DOWN_AFTER_MS, Instance, View, reports_roles};
 use larder_metadata::{MetadataState, NodeRecord};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +64,8 @@ struct Monitor {
     connected_boot_ms: Option<u64>,
     /// Whether it has been named since it started. Clients may have stayed since then.
     was_named: bool,
+    /// Whether its clients know it as a replica.
+    is_replica: bool,
 }
 
 /// Publishes a first view, so that a single node names itself to its first client, and keeps it current on `core`.
@@ -86,6 +89,7 @@ pub(in crate::app) fn start(node: &Arc<Node>, core: &Handle) {
         has_settled: false,
         connected_boot_ms: None,
         was_named: false,
+        is_replica: false,
     };
     monitor.step(clock::boot_ms());
     core.spawn(monitor.run().boxed());
@@ -130,6 +134,7 @@ impl Monitor {
         }
         let view = Arc::new(self.next_view(&state, &poll, now_ms));
         self.node.clients.sentinel.set_view(Arc::clone(&view));
+        self.follow_role(&view, now_ms);
         self.announce(&view);
         self.view = view;
         self.release_clients(&poll, now_ms);
@@ -252,6 +257,20 @@ impl Monitor {
         }
         let events: Vec<_> = names.iter().flat_map(|name| events_for(name)).collect();
         events::deliver(&self.node.clients, &events, in_use);
+    }
+
+    /// Closes the connections when the role in INFO changes, as a Sentinel does: clients read it when they connect. A
+    /// former master first gives them time to follow the events.
+    fn follow_role(&mut self, view: &View, now_ms: u64) {
+        let is_replica = self.node.clients.sentinel.is_replica();
+        let is_early = is_replica && self.was_named && now_ms < view.switched_boot_ms + LEAVING_TIME.as_millis() as u64;
+        if !is_early
+            && std::mem::replace(&mut self.is_replica, is_replica) != is_replica
+            && reports_roles(&self.node.settings)
+        {
+            close_waiting_clients(&self.node);
+            reconfiguring::announce(&self.node, |client| !client.uses_cluster_port() && !client.uses_sentinel_port());
+        }
     }
 
     /// Closes the connections once if this node is or was named, and has been cut off. Most clients ask a Sentinel

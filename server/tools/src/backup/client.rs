@@ -95,7 +95,12 @@ impl ClusterClient {
         let (id, server) = self.members.get(self.next_member.checked_rem(self.members.len())?)?;
         let mut connection = open(server).await.ok()?;
         // The address may now belong to a node of another cluster, or resolve differently on this machine.
-        if connection.call(&[b"CLUSTER", b"MYID"]).await.ok()?.as_str() != Some(id) {
+        let is_member = match connection.call(&[b"CLUSTER", b"MYID"]).await {
+            Ok(found) => found.as_str() == Some(id),
+            // Under `cluster-discovery no`, only INFO has the id.
+            Err(_) => connection.call(&[b"INFO", b"server"]).await.ok()?.as_str()?.contains(&format!("node_id:{id}")),
+        };
+        if !is_member {
             return None;
         }
         connection.call(&[b"SELECT", self.database.to_string().as_bytes()]).await.ok()?;

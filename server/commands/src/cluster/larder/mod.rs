@@ -40,7 +40,7 @@ pub use transactions::{Transactions, explain};
 
 /// Rows of this container: `since` is a version of Larder.
 pub(crate) const LARDER_ROW: CommandSpec =
-    CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };
+    CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, is_discovery: false, ..CLUSTER_ROW };
 
 pub static LARDER: CommandSpec = CommandSpec {
     name: "larder",

@@ -75,6 +75,16 @@ impl Status {
         Some(text.to_owned())
     }
 
+    fn sentinel_warning(&self) -> Option<String> {
+        let text = "StackExchange.Redis connects through Sentinel, and may not fail over while every node calls itself \
+                    the master: CONFIG SET sentinel-replica-role slave";
+        self.nodes
+            .iter()
+            .flat_map(|node| &node.load)
+            .any(|load| load.report.needs_replica_role)
+            .then(|| text.to_owned())
+    }
+
     /// Says if `on-partition-loss miss` waits for more nodes.
     fn loss_note(&self) -> Option<String> {
         let is_small = self.nodes.iter().filter(|node| !node.is_gone()).count() < 3;
@@ -161,6 +171,7 @@ impl Status {
                  more (maxmemory-databases)"
             ));
         }
+        warnings.extend(self.sentinel_warning());
         warnings.extend(self.redundancy_warning());
         warnings
     }

@@ -3,7 +3,7 @@
 use super::{CLIENT_ROW, COMMON};
 use crate::connection::arguments::{is, on_or_off};
 use larder_config::setting;
-use larder_engine::client::{HandoffMode, PortKind};
+use larder_engine::client::HandoffMode;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -44,7 +44,7 @@ fn notify(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
     let handoff_mode = match (is_on, wants_address) {
         (false, _) => HandoffMode::Nothing,
         _ if context.session.version != ProtocolVersion::Resp3 => return Err(NEEDS_RESP3),
-        _ if context.session.port == PortKind::Cluster => return Err(NEEDS_CLIENT_PORT),
+        _ if context.session.port.is_cluster() => return Err(NEEDS_CLIENT_PORT),
         _ if client.address.is_unix() => return Err(NEEDS_TCP),
         (true, false) => HandoffMode::Leave,
         (true, true) if context.node.settings().get(setting!("client-maint-notifications")) == "yes" => {

@@ -4,6 +4,7 @@ use super::{ADMIN, CLIENT_ROW, COMMON};
 use crate::connection::arguments::{is, on_or_off};
 use bytes::Bytes;
 use larder_config::PipelineOrder;
+use larder_engine::client::PortKind;
 use larder_engine::client::pause::PauseKind;
 use larder_engine::exec::number::integer;
 use larder_engine::flow::Flow;
@@ -108,7 +109,9 @@ fn no_evict(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    context.session.client.no_evict.store(on_or_off(&args[2])?, Ordering::Relaxed);
+    // A client of the Sentinel port may have given no password, so the limit on the memory of clients holds for it.
+    let is_exempt = on_or_off(&args[2])? && context.session.port != PortKind::Sentinel;
+    context.session.client.no_evict.store(is_exempt, Ordering::Relaxed);
     reply.ok();
     Ok(Flow::Done)
 }

@@ -20,7 +20,7 @@ pub(super) fn ask(
     let words = args.iter().skip(1).map(Bytes::copy_from_slice);
     let others = match context.session.port {
         PortKind::Client => context.node.ask_other_nodes(&PeerRequest::Client(words.collect())),
-        PortKind::Cluster | PortKind::Sentinel => None,
+        PortKind::Cluster | PortKind::Replica | PortKind::Sentinel => None,
     };
     match others {
         Some(others) => answer_with(others, reply, write),

@@ -2,6 +2,7 @@
 
 use super::{CLIENT_ROW, COMMON};
 use crate::connection::arguments::is;
+use larder_engine::client::PortKind;
 use larder_engine::exec::number::integer;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
@@ -87,6 +88,8 @@ fn parse(context: &ConnectionContext<'_>, args: Args<'_>) -> Result<Options, Com
                 }
                 let clients = context.node.clients();
                 let may_be = |number: &u64| match clients.node_of(*number) {
+                    // That port reveals no other connection.
+                    _ if context.session.port == PortKind::Sentinel => false,
                     Some(node) => clients.other_nodes.get(node).is_some(),
                     None => clients.numbered(*number).is_some(),
                 };
@@ -152,6 +155,11 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     }
     if !is(&args[2], "ON") {
         return Err(CommandError::Syntax);
+    }
+    if context.session.port == PortKind::Sentinel {
+        // A Sentinel has no keys, so there is nothing to invalidate.
+        reply.ok();
+        return Ok(Flow::Done);
     }
     if let (Mode::Prefixes(prefixes), Some(user)) = (&options.mode, context.session.user())
         && !prefixes.iter().all(|prefix| user.reads_prefix(prefix))

@@ -103,7 +103,7 @@ fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
         reply.bulk(shown);
         let value = match (setting.name, context.session.port) {
             // The only setting that depends on the connection's port, like INFO's redis_mode.
-            ("cluster-enabled", PortKind::Cluster) => "yes".to_string(),
+            ("cluster-enabled", PortKind::Cluster | PortKind::Replica) => "yes".to_string(),
             _ => context.node.settings().at(index),
         };
         reply.bulk(value.as_bytes());

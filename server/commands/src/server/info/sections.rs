@@ -84,9 +84,11 @@ fn server(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "multiplexing_api", "epoll");
     field(out, "process_id", std::process::id());
     field(out, "run_id", &facts.run_id);
+    field(out, "node_id", crate::cluster::my_name(&node.topology()));
     let port = match context.session.port {
         PortKind::Client | PortKind::Sentinel => facts.client_port,
         PortKind::Cluster => facts.cluster_port,
+        PortKind::Replica => node.settings().number(setting!("replica-port")) as u16,
     };
     field(out, "tcp_port", port);
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
@@ -293,20 +295,18 @@ fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
 fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     match context.node.followed() {
-        None => {
-            match larder_engine::sentinel::reported_master(&context.node.clients().sentinel, context.node.settings()) {
-                None => field(out, "role", "master"),
-                Some(master) => {
-                    field(out, "role", "slave");
-                    field(out, "master_host", master.host);
-                    field(out, "master_port", master.port);
-                    field(out, "master_link_status", "up");
-                    field(out, "master_sync_in_progress", 0);
-                    field(out, "slave_repl_offset", 0);
-                    field(out, "slave_read_only", 0);
-                }
+        None => match crate::server::role::shown_master(context) {
+            None => field(out, "role", "master"),
+            Some(master) => {
+                field(out, "role", "slave");
+                field(out, "master_host", master.host);
+                field(out, "master_port", master.port);
+                field(out, "master_link_status", "up");
+                field(out, "master_sync_in_progress", 0);
+                field(out, "slave_repl_offset", 0);
+                field(out, "slave_read_only", 0);
             }
-        }
+        },
         Some(followed) => {
             field(out, "role", "slave");
             field(out, "master_host", followed.host);
@@ -396,7 +396,7 @@ fn error_stats(context: &ConnectionContext<'_>, out: &mut String) {
 }
 
 fn cluster(context: &ConnectionContext<'_>, out: &mut String) {
-    field(out, "cluster_enabled", u8::from(context.session.port == PortKind::Cluster));
+    field(out, "cluster_enabled", u8::from(context.session.port.is_cluster()));
 }
 
 /// The fields of the last section.

@@ -6,8 +6,10 @@ pub(crate) mod port;
 use super::SERVER;
 use crate::help;
 use larder_config::setting;
+use larder_engine::bus::message::Topic;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::sentinel::RECONFIGURE_CHANNEL;
 use larder_engine::sentinel::View;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -44,10 +46,11 @@ const ROW: CommandSpec = CommandSpec {
     since: "2.8.4",
     usage: "master-name",
     passes_pause: true,
+    is_discovery: true,
     ..SERVER
 };
 
-static HELP: CommandSpec = help::row(Family::Server, "6.2.0");
+static HELP: CommandSpec = CommandSpec { is_discovery: true, ..help::row(Family::Server, "6.2.0") };
 
 static MASTER_ADDRESS: CommandSpec = CommandSpec {
     name: "get-master-addr-by-name",
@@ -151,7 +154,18 @@ const NO_MASTER: CommandError = CommandError::text(
 fn view_for(context: &ConnectionContext<'_>, name: &[u8]) -> Arc<View> {
     let sentinel = &context.node.clients().sentinel;
     sentinel.remember(name);
+    note_client(context);
     sentinel.view()
+}
+
+/// Records a client of this Sentinel that goes by the roles of the nodes, so that status can advise on them.
+pub(crate) fn note_client(context: &ConnectionContext<'_>) {
+    let client = &context.session.client;
+    // StackExchange.Redis does not name itself to a Sentinel, but subscribes to its own channel.
+    let listens = client.inbox().is_some_and(|inbox| inbox.has(Topic::Channel, RECONFIGURE_CHANNEL.as_bytes()));
+    if listens || client.is_library("SE.Redis") {
+        context.node.clients().sentinel.has_role_reader.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
 }
 
 fn configured_names(context: &ConnectionContext<'_>) -> Vec<String> {

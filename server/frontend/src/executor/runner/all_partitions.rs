@@ -1,10 +1,12 @@
 //! Commands on all partitions in the connection's scope. On the client port that is the whole cluster; on the cluster
-//! port it is what this node leads, as clients of Redis Cluster expect.
+//! port it is what is shown as this node's, as clients of Redis Cluster expect.
 
 use super::Runner;
 use super::distributed::Occasion;
+use super::redirects::ClusterView;
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
+use larder_base::shards::{FORMER_MASTER_NS, HISTORY_NS};
 use larder_commands::generic::bless::BlessedScan;
 use larder_commands::generic::cluster_scan::ClusterScan;
 use larder_commands::generic::flush::is_flushall;
@@ -24,7 +26,7 @@ use larder_engine::{Family, Fanout, Handler};
 use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, Flags, ReplyBuffer};
-use larder_replication::partition::{Partition, Role};
+use larder_replication::partition::Role;
 use std::sync::Arc;
 
 impl Runner {
@@ -126,7 +128,9 @@ impl Runner {
     /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
     pub async fn persist_flush(&mut self) {
         self.meter.stop();
-        self.dispatcher.node.persist_flush(self.session.port == PortKind::Client).await;
+        let leads = |id: &PartitionId| self.dispatcher.partition(*id).leads();
+        let is_local = self.cluster.is_some() && self.own_partitions(FORMER_MASTER_NS).iter().all(leads);
+        self.dispatcher.node.persist_flush(!is_local).await;
         self.read_clocks();
     }
 
@@ -162,18 +166,25 @@ impl Runner {
 
     /// The partitions in the connection's scope, in order. In single-partition mode, only the first one has any.
     fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
-        let partitions = self.dispatcher.routes.partitions().iter();
-        let everything = port_of(entry, self.session.port) == PortKind::Client;
-        let count = if everything { self.cached.map.partition_count().into() } else { usize::MAX };
-        let partitions = partitions.take(if self.cached.map.is_single { 1 } else { count });
-        // A client that scans node by node would otherwise miss partitions whose leader changes meanwhile.
-        let scans = entry.is_scan();
-        let is_ours = |partition: &Partition| {
-            matches!(partition.role(), Role::Solo | Role::Leader)
-                || scans && partition.has_led_lately(self.cached.now.boot_ns)
-        };
-        let in_scope = partitions.filter(|partition| everything || is_ours(partition));
-        in_scope.map(|partition| partition.id()).collect()
+        if port_of(entry, self.session.port) == PortKind::Client {
+            let count = if self.cached.map.is_single { 1 } else { self.cached.map.partition_count() };
+            return (0..count).map(PartitionId).collect();
+        }
+        self.own_partitions(match () {
+            // A client that goes node by node would otherwise miss the slots that move meanwhile.
+            () if entry.is_scan() => HISTORY_NS,
+            // As long as a former master serves its slots, its clients have no reason to look for the new one.
+            () if entry.is_write() => FORMER_MASTER_NS,
+            () => 0,
+        })
+    }
+
+    /// The partitions that a cluster client sees at its port, or has seen there less than `age_ns` ago.
+    fn own_partitions(&self, age_ns: u64) -> Vec<PartitionId> {
+        let Some(ClusterView { topology, here, .. }) = self.cluster.as_deref() else { return Vec::new() };
+        let count = if self.cached.map.is_single { 1 } else { self.cached.map.partition_count() };
+        let was_own = |id| age_ns > 0 && topology.was_master(*here, id, age_ns, self.cached.now.boot_ns);
+        (0..count).map(PartitionId).filter(|id| topology.answers_for(*here, *id) || was_own(*id)).collect()
     }
 
     fn fragment(&self, partition: PartitionId, args: Args<'_>) -> Fragment {
@@ -236,7 +247,7 @@ impl Runner {
         const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
         let map = match port {
             // The scan of a node does not depend on partitions elsewhere.
-            PortKind::Cluster => self.dispatcher.routes.key_map(),
+            PortKind::Cluster | PortKind::Replica => self.dispatcher.routes.key_map(),
             _ => self.current_key_map().await?,
         };
         let initial = map.layout.slots.initial;

@@ -12,7 +12,6 @@ use larder_dispatch::fragments::{Fragment, FragmentResult, fragments};
 use larder_dispatch::key_positions;
 use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_dispatch::rejection::Rejection;
-use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
@@ -241,8 +240,7 @@ impl Runner {
         RoutedBatch {
             partition: Arc::clone(self.dispatcher.partition(fragment.partition)),
             batch,
-            // SCAN continues at the partition's current leader, since clients do not expect a redirection.
-            port: if entry.is_scan() { PortKind::Client } else { port_of(entry, self.session.port) },
+            port: port_of(entry, self.session.port),
             whole: true,
         }
     }

@@ -128,7 +128,7 @@ impl Runner {
         };
         for (at, key) in keys.iter().enumerate() {
             let (guard, partition) = (&mut guards[key.guard], self.dispatcher.partition(key.partition));
-            let work = self.local_work(command(at), key.partition, CommandOptions { scope: Scope::OwnOnly, ..options });
+            let work = self.local_work(command(at), CommandOptions { scope: Scope::OwnOnly, ..options });
             check_local(guard, partition, &work, self.cached.now.boot_ns).ok()?;
         }
         let mut all = RunOutcome::default();

@@ -20,7 +20,6 @@ use larder_commands::generic::migrated::MIGRATED;
 use larder_commands::generic::ttl::PEXPIRETIME;
 use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
-use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::number::parse_i64;
 use larder_engine::spec::CommandSpec;
@@ -158,7 +157,7 @@ impl Runner {
         let alive: Vec<&SerializedKey<'_>> = alive.collect();
         for parcel in &alive {
             let ttl = parcel.deadline.map_or(0, |deadline| deadline - now).to_string();
-            let name: &[u8] = if self.session.port == PortKind::Cluster { b"RESTORE-ASKING" } else { b"RESTORE" };
+            let name: &[u8] = if self.session.port.is_cluster() { b"RESTORE-ASKING" } else { b"RESTORE" };
             let replace = order.replace.then_some(&b"REPLACE"[..]);
             let words = [name, parcel.key, ttl.as_bytes(), &parcel.payload];
             if let Err(fault) = target.send(words.into_iter().chain(replace)).await {
@@ -228,7 +227,7 @@ impl Runner {
         }
         let partition = Arc::clone(self.dispatcher.partition(place.partition));
         let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).map_err(|_| Rejection::Malformed)?;
-        let routed = RoutedBatch { port: self.port_for(&partition, true), partition, batch, whole: true };
+        let routed = RoutedBatch { port: self.port_for(partition.id(), true), partition, batch, whole: true };
         match self.dispatcher.coordinator.deliver(&routed, self.dispatcher.now()).await {
             Delivery::Applied(replies) => Ok(replies),
             Delivery::Dirty => Err(Rejection::Uncertain),

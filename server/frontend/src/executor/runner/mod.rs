@@ -8,9 +8,9 @@ mod migrate;
 mod migrate_target;
 mod monitored;
 pub(super) mod observed;
+pub(super) mod redirects;
 pub(super) mod reply_window;
 
-use super::gates::{Candidate, Keys};
 use super::meter::Meter;
 use super::wait::WrittenPartitions;
 use bytes::Bytes;
@@ -18,7 +18,6 @@ use larder_base::ids::{ClientId, PartitionId};
 use larder_base::random::SplitMix;
 use larder_config::PipelineOrder;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::batch::Failure;
 use larder_dispatch::clock::ClockReading;
 use larder_dispatch::coordinator::Expense;
 use larder_dispatch::local_check::ClientCommand;
@@ -29,13 +28,12 @@ use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::node::session::Session;
 use larder_engine::spec::lookup::CommandEntry;
-use larder_engine::spec::{read_only_scripts, table};
 use larder_engine::tracking::OwnChanges;
-use larder_keyspace::key_map::{KeyMap, Place};
-use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
-use larder_replication::partition::{Partition, Role};
+use larder_keyspace::key_map::KeyMap;
+use larder_protocol::{Args, ReplyBuffer};
 use monitored::PendingMonitorLine;
 use observed::Logging;
+use redirects::ClusterView;
 use reply_window::ReplyWindow;
 use std::sync::{Arc, OnceLock};
 
@@ -44,6 +42,8 @@ pub struct Runner {
     pub dispatcher: Arc<Dispatcher>,
     pub session: Session,
     pub cached: NodeView,
+    /// Set for a cluster client.
+    pub cluster: Option<Box<ClusterView>>,
     pub meter: Meter,
     pub logging: Logging,
     pub window: ReplyWindow,
@@ -92,6 +92,7 @@ impl Runner {
                 pipeline_order: PipelineOrder::default(),
                 read_bytes_max: cost::REPLY_BYTES_MAX,
             },
+            cluster: session.port.is_cluster().then(|| Box::new(ClusterView::new(&dispatcher.routes, session.port))),
             meter: Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns),
             logging: Logging::default(),
             window: ReplyWindow::new(&dispatcher.node.clients().replies.credit),
@@ -158,28 +159,6 @@ impl Runner {
         self.meter.set_time(self.cached.now.boot_ns);
     }
 
-    /// Whether the client is sent to the leader of a partition. Otherwise its commands are forwarded.
-    #[inline]
-    pub fn redirects(&self, partition: PartitionId) -> bool {
-        self.session.port == PortKind::Cluster && self.cached.map.may_redirect(partition)
-    }
-
-    /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a
-    /// follower accepts reads instead.
-    #[inline]
-    pub fn moved(&self, entry: &CommandEntry, partition: &Partition, role: Role, place: Place) -> Option<Rejection> {
-        let is_served = match role {
-            Role::Solo | Role::Leader => true,
-            Role::Follower(_) => self.session.readonly && !entry.is_write(),
-            Role::Absent => false,
-        };
-        if is_served || !self.redirects(partition.id()) {
-            return None;
-        }
-        let leader = self.dispatcher.routes.leader_elsewhere(partition, role)?;
-        Some(self.dispatcher.router.rejection(Failure::Elsewhere(leader), place.slot))
-    }
-
     /// Writes and counts the error of a command that had begun.
     pub fn fail(&self, entry: &CommandEntry, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
         let mark = out.len();
@@ -203,48 +182,15 @@ impl Runner {
 
     /// A cheap command for the local replica of a partition, which may be a follower.
     #[inline(always)]
-    pub fn local_work<'a>(
-        &'a self,
-        command: DataCommand<'a>,
-        partition: PartitionId,
-        options: CommandOptions,
-    ) -> ClientCommand<'a> {
-        let reads_at_followers = self.session.readonly || !self.redirects(partition);
-        ClientCommand { command, options, map: &self.cached.map, reads_at_followers, needs_estimate: false }
+    pub fn local_work<'a>(&'a self, command: DataCommand<'a>, options: CommandOptions) -> ClientCommand<'a> {
+        ClientCommand { command, options, map: &self.cached.map, reads_at_followers: true, needs_estimate: false }
     }
 
-    /// The port whose routing rules apply to commands for a partition.
-    pub fn port_for(&self, partition: &Partition, writes: bool) -> PortKind {
-        let is_passed_on = self.session.readonly && !writes && matches!(partition.role(), Role::Follower(_));
-        if is_passed_on || !self.redirects(partition.id()) { PortKind::Client } else { PortKind::Cluster }
+    /// The port whose rules say which keys the scripts for a partition may reach.
+    pub fn port_for(&self, partition: PartitionId, writes: bool) -> PortKind {
+        let is_confined = self.session.port.is_cluster()
+            && (writes || !self.session.readonly)
+            && self.cached.map.has_own_slots(partition);
+        if is_confined { self.session.port } else { PortKind::Client }
     }
-
-    /// Whether this node is a follower for the command's keys, and accepts only reads of them.
-    pub fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
-        let (Keys::OnePartition(place), true) = (candidate.keys, self.session.readonly) else { return false };
-        let partition = self.dispatcher.partition(place.partition);
-        self.redirects(partition.id()) && matches!(partition.role(), Role::Follower(_))
-    }
-
-    /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
-    /// writes.
-    pub fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static CommandEntry {
-        let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
-        if !self.is_at_replica(candidate) {
-            return entry;
-        }
-        let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);
-        if flags.is_some_and(|flags| flags.no_writes || !flags.declared) { entry.read_only_script() } else { entry }
-    }
-}
-
-/// MOVED, if `reply` says that a script has tried to write at a replica. It has changed nothing then. `command` is the
-/// number of the command that the client has sent.
-pub fn redirection(dispatcher: &Dispatcher, command: usize, slot: Slot, reply: &[u8]) -> Option<Rejection> {
-    if !read_only_scripts::has_tried_to_write(reply) || table::named()[command].1.flags.contains(Flags::READONLY) {
-        return None;
-    }
-    let partition = dispatcher.routes.partition_of_slot(slot);
-    let role @ Role::Follower(_) = partition.role() else { return None };
-    Some(dispatcher.router.rejection(Failure::Elsewhere(dispatcher.routes.leader_elsewhere(partition, role)?), slot))
 }

@@ -1,0 +1,169 @@
+//! Chooses the masters and replicas that cluster clients see: a pure function of the metadata state and of which nodes
+//! are usable (decision 0063).
+//!
+//! ```text
+//! placement --> homes     change in one step, once the replicas have moved
+//! absences  --> masters   the home; else one replica port for all its slots; else the other nodes
+//! masters   --> replicas  each home has the replica port of the next one
+//! ```
+
+use super::{Sizes, leaders};
+use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
+use larder_base::shards::{Endpoint, Shards};
+use larder_base::topology::NodeState;
+use larder_metadata::{MetadataState, PartitionRecord};
+use std::collections::BTreeSet;
+
+#[cfg(test)]
+mod tests;
+
+/// What the metadata state does not say.
+#[derive(Debug, Default, PartialEq)]
+pub struct Circumstances {
+    /// See [`Shards::absent`].
+    pub absent: BTreeSet<NodeNo>,
+    /// The nodes that have failed a moment ago. They do not displace a working substitute yet.
+    pub recovering: BTreeSet<NodeNo>,
+    /// Whether no replica has to move.
+    pub is_placed: bool,
+    /// By partition, the node that is shown as its master now. It becomes the home of a partition that has none.
+    pub shown: Vec<NodeNo>,
+    pub leaders: Vec<Option<NodeNo>>,
+}
+
+/// The next version of the shards; `None` if they stay.
+pub fn next_shards(state: &MetadataState, given: &Circumstances) -> Option<Shards> {
+    let homes = homes(state, given)?;
+    let choice = Choice { state, given, homes: &homes };
+    // Without a usable node, nothing is gained by a change.
+    state.nodes.keys().find(|no| choice.is_present(**no))?;
+    let masters = choice.masters();
+    let (version, replicas) = (state.shards.version, choice.replicas(&masters));
+    let next = Shards { version, homes, masters, replicas, absent: given.absent.clone() };
+    (next != state.shards).then_some(Shards { version: version + 1, ..next })
+}
+
+fn voters(record: &PartitionRecord) -> impl Iterator<Item = NodeNo> {
+    record.voters.iter().map(|voter| voter.node)
+}
+
+/// The home of each partition; `None` before the first placement.
+fn homes(state: &MetadataState, given: &Circumstances) -> Option<Vec<NodeNo>> {
+    let hosts: BTreeSet<NodeNo> = state.hosts().into_iter().map(|node| node.no).collect();
+    // Keys that are together leave further nodes without replicas. Those keep their slots, and forward.
+    let rebalances = given.is_placed && !(state.keys.is_bound() && hosts.len() > state.replicas());
+    let may_stay = |no: &NodeNo| match given.is_placed {
+        true => hosts.contains(no),
+        false => state.nodes.get(no).is_some_and(|node| node.state != NodeState::Left),
+    };
+    let home = |index| match given.leaders.get(index) {
+        Some(Some(leader)) if planted(Bug::SlotsFollowLeaders) => Some(*leader),
+        _ => state.shards.homes.get(index).or(given.shown.get(index)).copied(),
+    };
+    let previous: Vec<Option<NodeNo>> = (0..state.partitions.len()).map(home).collect();
+    let candidates = |(record, home): (&PartitionRecord, &Option<NodeNo>)| match home.filter(may_stay) {
+        _ if rebalances => voters(record).collect(),
+        Some(home) => vec![home],
+        None => record.target.clone(),
+    };
+    let candidates: Vec<Vec<NodeNo>> = state.partitions.iter().zip(&previous).map(candidates).collect();
+    let weight = |no| state.nodes.get(&no).map_or(1, |node| node.weight);
+    Sizes::of(state).leaders(&candidates, &previous, &weight).into_iter().collect()
+}
+
+struct Choice<'a> {
+    state: &'a MetadataState,
+    given: &'a Circumstances,
+    homes: &'a [NodeNo],
+}
+
+impl Choice<'_> {
+    /// Whether a node may have masters. A drain ends only once it has none.
+    fn is_present(&self, no: NodeNo) -> bool {
+        let works = |no: &NodeNo, state| {
+            self.state.nodes.get(no).is_some_and(|node| node.state == state) && !self.given.absent.contains(no)
+        };
+        let is_spare = || self.given.is_placed && self.state.nodes.keys().any(|other| works(other, NodeState::Up));
+        works(&no, NodeState::Up) || works(&no, NodeState::Draining) && !is_spare()
+    }
+
+    fn has_replica_port(&self, no: NodeNo) -> bool {
+        self.state.nodes.get(&no).is_some_and(|node| node.replica.is_some() && !node.state.is_gone())
+    }
+
+    fn partitions_of(&self, home: NodeNo) -> impl Iterator<Item = usize> {
+        (0..self.homes.len()).filter(move |index| self.homes[*index] == home)
+    }
+
+    /// The homes with a replica port, beginning behind `home`. The first one is shown as its replica.
+    fn ring(&self, home: NodeNo) -> Vec<NodeNo> {
+        let is_in = |no: &NodeNo| self.has_replica_port(*no) && self.homes.contains(no);
+        let mut ring: Vec<NodeNo> = self.state.nodes.keys().copied().filter(is_in).collect();
+        let behind = ring.partition_point(|no| *no <= home);
+        ring.rotate_left(behind);
+        ring
+    }
+
+    /// The present master of a partition, if it is usable.
+    fn usable_master(&self, index: usize) -> Option<Endpoint> {
+        let exists = |master: &Endpoint| !master.is_replica_port || self.has_replica_port(master.node);
+        self.state.shards.masters.get(index).copied().filter(|master| self.is_present(master.node) && exists(master))
+    }
+
+    /// Whether a home is the master of its partitions.
+    fn serves(&self, home: NodeNo) -> bool {
+        let is_replaced = |index| self.usable_master(index).is_some_and(|master| master.node != home);
+        let waits = self.given.recovering.contains(&home)
+            && self.state.shards.homes.contains(&home)
+            && self.partitions_of(home).all(is_replaced);
+        self.is_present(home) && !waits
+    }
+
+    fn masters(&self) -> Vec<Endpoint> {
+        let homes = BTreeSet::from_iter(self.homes.iter().copied());
+        let serving: BTreeSet<NodeNo> = homes.iter().copied().filter(|home| self.serves(*home)).collect();
+        let kept = |(index, home): (usize, &NodeNo)| match serving.contains(home) {
+            true => Some(Endpoint::cluster_port(*home)),
+            false => self.usable_master(index),
+        };
+        let mut masters: Vec<Option<Endpoint>> = self.homes.iter().enumerate().map(kept).collect();
+        for home in homes.difference(&serving) {
+            let open: Vec<usize> = self.partitions_of(*home).filter(|index| masters[*index].is_none()).collect();
+            let mut ports = self.ring(*home).into_iter().filter(|no| self.is_present(*no)).map(Endpoint::replica_port);
+            let free = ports.find(|port| !masters.contains(&Some(*port)));
+            let substitutes = free.map_or_else(|| self.spread(&open), |port| vec![Some(port); open.len()]);
+            open.into_iter().zip(substitutes).for_each(|(index, substitute)| masters[index] = substitute);
+        }
+        let or_home = |(master, home): (Option<Endpoint>, &NodeNo)| master.unwrap_or(Endpoint::cluster_port(*home));
+        masters.into_iter().zip(self.homes).map(or_home).collect()
+    }
+
+    /// Divides partitions among the cluster ports of other nodes, preferably of their leaders.
+    fn spread(&self, partitions: &[usize]) -> Vec<Option<Endpoint>> {
+        let is_present = |no: &NodeNo| self.is_present(*no);
+        let candidates = |index: &usize| {
+            let replicas: Vec<NodeNo> = voters(&self.state.partitions[*index]).filter(is_present).collect();
+            if replicas.is_empty() { self.state.nodes.keys().copied().filter(is_present).collect() } else { replicas }
+        };
+        let candidates: Vec<Vec<NodeNo>> = partitions.iter().map(candidates).collect();
+        let now: Vec<Option<NodeNo>> = partitions.iter().map(|index| *self.given.leaders.get(*index)?).collect();
+        leaders(&candidates, &now).into_iter().map(|no| no.map(Endpoint::cluster_port)).collect()
+    }
+
+    fn replicas(&self, masters: &[Endpoint]) -> Vec<(Endpoint, Endpoint)> {
+        let mut replicas = Vec::new();
+        for no in self.state.nodes.keys().copied() {
+            let own = Endpoint::cluster_port(no);
+            let substitute = self.partitions_of(no).map(|index| masters[index]).find(|master| master.is_replica_port);
+            replicas.extend(substitute.map(|substitute| (own, substitute)));
+            if self.has_replica_port(no) {
+                // The replica port of a node without slots waits beside its cluster port.
+                let standby = if self.homes.contains(&no) { self.ring(no)[0] } else { no };
+                replicas.push((Endpoint::replica_port(standby), substitute.unwrap_or(own)));
+            }
+        }
+        replicas.retain(|(replica, _)| !masters.contains(replica));
+        replicas
+    }
+}
