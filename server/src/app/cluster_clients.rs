@@ -4,6 +4,7 @@
 use super::node::Node;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_config::{Settings, parse_host_port, setting};
 use larder_engine::client::PortKind;
@@ -16,7 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a stopping node waits for others to take its slots.
+/// How long a stopping node waits until it can give back the slots of one that has just returned.
+const HANDBACK_TIME: Duration = Duration::from_secs(5);
+/// How long it waits for others to take its slots.
 const TAKEOVER_TIME: Duration = Duration::from_secs(2);
 /// How long it serves after that. Clients that follow MOVED are sent away after two seconds, and those that read the
 /// topology every five seconds, as Redisson does, find out by themselves.
@@ -61,11 +64,29 @@ pub(super) async fn advertise_replica_port(node: Arc<Node>) {
     }
 }
 
+fn has_cluster_clients(node: &Node) -> bool {
+    node.clients.list().iter().any(|client| client.uses_cluster_port())
+}
+
+/// Waits while this stopping node stands in for one that is back, but that its clients may not have reconnected to yet.
+pub(super) async fn await_handback(node: &Node, deadline: Instant) {
+    let deadline = deadline.min(Instant::now() + HANDBACK_TIME);
+    while Instant::now() < deadline && has_cluster_clients(node) {
+        let topology = node.topology();
+        let is_back = |home: NodeNo| home != topology.me && !topology.is_leaving(home);
+        let mut partitions = topology.shards.masters.iter().zip(&topology.shards.homes);
+        if !partitions.any(|(master, home)| master.node == topology.me && is_back(*home)) {
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
 /// Waits until the cluster clients of this stopping node have had time to move to the new masters of its slots, or
 /// until `deadline`.
 pub(super) async fn hand_off(node: &Node, deadline: Instant) {
     let (taken_by, mut is_logged) = (Instant::now() + TAKEOVER_TIME, false);
-    while Instant::now() < deadline && node.clients.list().iter().any(|client| client.uses_cluster_port()) {
+    while Instant::now() < deadline && has_cluster_clients(node) {
         let topology = node.topology();
         let is_master = topology.shards.has_master_on(topology.me) && topology.nodes.len() > 1;
         if !(is_master && Instant::now() < taken_by

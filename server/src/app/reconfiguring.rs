@@ -4,9 +4,12 @@
 use super::node::Node;
 use super::sentinel::events;
 use futures::FutureExt;
+use larder_base::shards::{Endpoint, FORMER_MASTER_NS};
 use larder_engine::bus::message::Topic;
 use larder_engine::client::Client;
+use larder_engine::node::NodePort;
 use larder_engine::sentinel::RECONFIGURE_CHANNEL;
+use larder_protocol::ProtocolVersion;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +23,39 @@ pub(super) async fn announce_shards(node: Arc<Node>) {
     let mut state = metadata.state();
     loop {
         metadata.changed(&state).await;
-        if std::mem::replace(&mut state, metadata.state()).shards.version != state.shards.version {
-            announce(&node, Client::uses_cluster_port);
+        let before = std::mem::replace(&mut state, metadata.state());
+        if before.shards.version == state.shards.version {
+            continue;
+        }
+        // Replies come from the topology, which follows the state.
+        while node.topology().shards.version < state.shards.version {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        for here in [Endpoint::cluster_port(node.cluster.no()), Endpoint::replica_port(node.cluster.no())] {
+            let [was_replica, is_replica] = [&before, &state].map(|it| it.shards.master_above(here).is_some());
+            if was_replica != is_replica {
+                tokio::spawn(close_connections(Arc::clone(&node), here, is_replica).boxed());
+            }
+        }
+        announce(&node, Client::uses_cluster_port);
+    }
+}
+
+/// Closes the library's connections to a port with a new role. A message makes it read only the roles of the servers
+/// that it is configured with. A former master waits until it has no more writes to serve.
+async fn close_connections(node: Arc<Node>, here: Endpoint, is_replica: bool) {
+    if is_replica {
+        tokio::time::sleep(Duration::from_nanos(FORMER_MASTER_NS)).await;
+    }
+    if node.topology().shards.master_above(here).is_some() != is_replica {
+        return;
+    }
+    for client in node.clients.list() {
+        let is_here = client.uses_cluster_port() && client.uses_replica_port() == here.is_replica_port;
+        let is_subscriber = client.inbox().is_some_and(|inbox| inbox.is_subscribed());
+        // In RESP3 its one connection is a subscriber, too.
+        if is_here && client.is_library("SE.Redis") && (!is_subscriber || client.version() == ProtocolVersion::Resp3) {
+            client.close_when_idle();
         }
     }
 }

@@ -193,15 +193,19 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
             );
         }
     };
-    let cluster = Arc::clone(&node.cluster);
+    let stopping = Arc::clone(node);
     let checkpoints = checkpoints_at_end(node, mode);
     let mut stage = node.stop.subscribe();
     let preparing = cores.handle(0).spawn(
         {
             let mut stage = stage.clone();
+            let prepared = async move {
+                cluster_clients::await_handback(&stopping, deadline).await;
+                stopping.cluster.prepare_stop(deadline.duration_since(tokio::time::Instant::now()), checkpoints).await
+            };
             async move {
                 tokio::select! {
-                    all_stop = cluster.prepare_stop(Duration::from_secs(grace), checkpoints) => Some(all_stop),
+                    all_stop = prepared => Some(all_stop),
                     () = until_withdrawn(&mut stage, mode) => None,
                 }
             }

@@ -23,7 +23,7 @@ mod tests;
 pub struct Circumstances {
     /// See [`Shards::absent`].
     pub absent: BTreeSet<NodeNo>,
-    /// The nodes that have failed a moment ago. They do not displace a working substitute yet.
+    /// The nodes that were unreachable a moment ago. They do not displace a working substitute yet.
     pub recovering: BTreeSet<NodeNo>,
     /// Whether no replica has to move.
     pub is_placed: bool,

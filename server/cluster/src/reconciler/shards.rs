@@ -14,15 +14,17 @@ const UNANSWERED_NS: u64 = 1_000_000_000;
 /// A node has failed after this time of silence. A link that is lost for a moment moves no slots.
 const FAILED_NS: u64 = 300_000_000;
 /// A node that has failed gets its slots back after this time. Clients back off before they reconnect to it, and would
-/// fail a second time if they were redirected there at once.
+/// fail a second time if they were sent there at once.
 const RECOVERED_NS: u64 = 6_000_000_000;
+/// The same after a clean shutdown, for which a rolling restart waits.
+const RESTARTED_NS: u64 = 3_000_000_000;
 
 /// The recent failures of nodes, in boot time. Every node tracks them, so that the next metadata leader has them.
 #[derive(Default)]
 struct Failures {
     silent_since: BTreeMap<NodeNo, u64>,
-    /// When each was last seen to have failed. A clean shutdown does not count.
-    failed_at: BTreeMap<NodeNo, u64>,
+    /// Until when each that was silent leaves its slots with their substitute.
+    recovering_until: BTreeMap<NodeNo, u64>,
 }
 
 impl Failures {
@@ -32,10 +34,11 @@ impl Failures {
             |no: &NodeNo| (!is_here(node, *no) || node.unanswered_for_ns(*no) > UNANSWERED_NS) && !node.is_cut_off(*no);
         let since = |no| (no, self.silent_since.get(&no).copied().unwrap_or(now_ns));
         self.silent_since = state.nodes.keys().copied().filter(is_silent).map(since).collect();
-        self.failed_at.retain(|_, at_ns| now_ns < *at_ns + RECOVERED_NS);
+        self.recovering_until.retain(|_, until_ns| now_ns < *until_ns);
         for no in state.nodes.keys() {
-            if self.has_failed(*no, now_ns) && state.stop_permit.is_none_or(|permit| permit.node != *no) {
-                self.failed_at.insert(*no, now_ns);
+            let is_planned = state.stop_permit.is_some_and(|permit| permit.node == *no);
+            if self.has_failed(*no, now_ns) || is_planned && self.silent_since.contains_key(no) {
+                self.recovering_until.insert(*no, now_ns + if is_planned { RESTARTED_NS } else { RECOVERED_NS });
             }
         }
     }
@@ -97,7 +100,7 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
             let leader = |index| node.leader_of(PartitionId(index as u16));
             let given = Circumstances {
                 absent: failures.absent(&*node, &state),
-                recovering: failures.failed_at.keys().copied().collect(),
+                recovering: failures.recovering_until.keys().copied().collect(),
                 is_placed: *are_current && is_placed(&*node, &state),
                 shown: node.shown_masters(),
                 leaders: (0..state.partitions.len()).map(leader).collect(),
