@@ -155,8 +155,8 @@ impl Topology {
         self.shards.absent.contains(&no) || self.node(no).is_none_or(|node| node.state != NodeState::Up)
     }
 
-    /// Where a client of `here` is sent for a slot; `None` if it is served. `was_redirected` says whether its connection
-    /// has been sent elsewhere within [`PIPELINE_NS`].
+    /// Where a client of `here` is sent for a slot; `None` if it is served. `was_redirected` says whether its
+    /// connection has been sent elsewhere within [`PIPELINE_NS`].
     pub fn redirect(&self, here: Endpoint, slot: u16, was_redirected: bool, now_ns: u64) -> Option<Endpoint> {
         let master = self.master_of_slot(slot);
         let of_slot = |age_ns| self.recent(age_ns, now_ns).iter().filter_map(move |former| former.of_slot(slot));

@@ -36,8 +36,8 @@ impl MetadataState {
             C::RegisterNode(registration) => self.register(registration),
             C::SetAddresses { node, client, cluster, peer } => self.set_addresses(node, [client, cluster, peer]),
             C::SetCordoned { no, cordoned } => self.set_cordoned(no, cordoned),
-            C::SetReplicaAddress { node, address } => self.set_replica_address(node, address),
-            C::SetShards(shards) => self.set_shards(shards),
+            C::SetReplicaAddress { node, address } => super::shards::set_replica_address(self, node, address),
+            C::SetShards(shards) => super::shards::set_shards(self, shards),
             C::SetNodeState { no, state } => self.set_node_state(no, state),
             C::ReplaceNode { no, by } => self.replace_node(no, by),
             C::SetAway { no, incarnation, away } => self.set_away(no, incarnation, away),
@@ -73,9 +73,8 @@ impl MetadataState {
                 let loss_possible = may_lack && !saved || lossy;
                 let record = &mut self.partitions[usize::from(partition)];
                 record.note_start(loss_possible, holders);
-                if loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS {
-                    record.last_loss = Some(generation);
-                }
+                let drops_tagged = loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS;
+                record.last_loss = drops_tagged.then_some(generation).or(record.last_loss);
                 Ok(Applied::GenerationStarted { loss_possible })
             }
             C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),

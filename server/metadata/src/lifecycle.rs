@@ -28,8 +28,7 @@ impl MetadataState {
         let member = known.filter(|node| !node.state.is_gone());
         // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
-        let cordoned = member.is_some_and(|node| node.cordoned);
-        let replica = member.and_then(|node| node.replica.clone());
+        let (cordoned, replica) = member.map(|node| (node.cordoned, node.replica.clone())).unwrap_or_default();
         let lease = member.map(|node| node.lease.after_restart(self.level)).unwrap_or_default();
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {

@@ -8,40 +8,42 @@ use larder_base::ids::ReplicaId;
 use larder_base::shards::Shards;
 use larder_base::topology::HostPort;
 
-impl MetadataState {
-    pub(super) fn set_shards(&mut self, shards: Shards) -> MetadataResponse {
-        self.require(FeatureLevel::SHARDS)?;
-        if shards == self.shards {
-            return Ok(Applied::Done);
-        }
-        if shards.version != self.shards.version + 1 {
-            return Err(Refused::Outdated);
-        }
-        if [shards.homes.len(), shards.masters.len()] != [self.partitions.len(); 2] {
-            return Err(stale(shards.masters.len(), self.partitions.len()));
-        }
-        // The node may have left since the proposal was made.
-        let is_member = |no| self.nodes.get(&no).is_some_and(|node| !node.state.is_gone());
-        let is_new = |(at, master): &(usize, _)| self.shards.masters.get(*at) != Some(master);
-        let mut new_masters = shards.masters.iter().copied().enumerate().filter(is_new);
-        if let Some((_, master)) = new_masters.find(|(_, master)| !is_member(master.node)) {
-            return Err(Refused::UnknownNode(master.node));
-        }
-        self.shards = shards;
-        self.epoch += 1;
-        Ok(Applied::Done)
+pub(super) fn set_shards(state: &mut MetadataState, shards: Shards) -> MetadataResponse {
+    state.require(FeatureLevel::SHARDS)?;
+    if shards == state.shards {
+        return Ok(Applied::Done);
     }
+    if shards.version != state.shards.version + 1 {
+        return Err(Refused::Outdated);
+    }
+    if [shards.homes.len(), shards.masters.len()] != [state.partitions.len(); 2] {
+        return Err(stale(shards.masters.len(), state.partitions.len()));
+    }
+    // The node may have left since the proposal was made.
+    let is_member = |no| state.nodes.get(&no).is_some_and(|node| !node.state.is_gone());
+    let is_new = |(at, master): &(usize, _)| state.shards.masters.get(*at) != Some(master);
+    let mut new_masters = shards.masters.iter().copied().enumerate().filter(is_new);
+    if let Some((_, master)) = new_masters.find(|(_, master)| !is_member(master.node)) {
+        return Err(Refused::UnknownNode(master.node));
+    }
+    state.shards = shards;
+    state.epoch += 1;
+    Ok(Applied::Done)
+}
 
-    pub(super) fn set_replica_address(&mut self, start: ReplicaId, address: Option<HostPort>) -> MetadataResponse {
-        self.require(FeatureLevel::SHARDS)?;
-        self.check_starts(&[start])?;
-        let node = self.nodes.get_mut(&start.node).ok_or(Refused::UnknownNode(start.node))?;
-        if node.replica != address {
-            node.replica = address;
-            self.epoch += 1;
-        }
-        Ok(Applied::Done)
+pub(super) fn set_replica_address(
+    state: &mut MetadataState,
+    start: ReplicaId,
+    address: Option<HostPort>,
+) -> MetadataResponse {
+    state.require(FeatureLevel::SHARDS)?;
+    state.check_starts(&[start])?;
+    let node = state.nodes.get_mut(&start.node).ok_or(Refused::UnknownNode(start.node))?;
+    if node.replica != address {
+        node.replica = address;
+        state.epoch += 1;
     }
+    Ok(Applied::Done)
 }
 
 #[cfg(test)]

@@ -1,18 +1,14 @@
-//! What a node does for cluster clients beside serving them: it opens and advertises its replica port, and lets them
-//! leave before it stops.
+//! What a node does for cluster clients beside serving them: it advertises its replica port, and lets them leave
+//! before it stops.
 
 use super::node::Node;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
-use larder_config::{Settings, parse_host_port, setting};
-use larder_engine::client::PortKind;
+use larder_config::{parse_host_port, setting};
 use larder_engine::node::NodePort;
-use larder_frontend::net::{self, Certificates, Listener};
 use larder_metadata::MetadataCommand;
-use larder_tools::{Failure, failed, misconfigured};
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -25,23 +21,6 @@ const TAKEOVER_TIME: Duration = Duration::from_secs(2);
 /// topology every five seconds, as Redisson does, find out by themselves.
 const LEAVING_NS: u64 = 7_000_000_000;
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Binds `replica-port`, if it is set, on the addresses of the client port.
-pub(super) fn listen(
-    settings: &Settings,
-    addresses: &[IpAddr],
-    certificates: Option<&Arc<Certificates>>,
-) -> Result<Vec<Listener>, (Failure, String)> {
-    let port = settings.number(setting!("replica-port")) as u16;
-    if port == 0 && settings.text(setting!("advertise-replica")).is_some() {
-        return Err(misconfigured("advertise-replica applies to the replica port: set replica-port, too"));
-    }
-    let bind = |address: SocketAddr| match net::bind(address) {
-        Ok(socket) => Ok(Listener::either(socket, PortKind::Replica, certificates.cloned())),
-        Err(error) => Err(failed(format!("cannot listen on {address} (replica-port): {error}"))),
-    };
-    addresses.iter().filter(|_| port != 0).map(|address| bind(SocketAddr::new(*address, port))).collect()
-}
 
 /// Keeps the address of the replica port in the metadata, for the life of the node. The host of the cluster port may
 /// change, and 0.4 must not see the address.

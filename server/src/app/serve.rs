@@ -14,8 +14,8 @@ use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    console, descriptors, huge_pages, overview, panics, resources, rest, secret, sentinel, shutdown, start_settings,
-    system, unix_socket, wiring,
+    console, descriptors, huge_pages, overview, panics, resources, rest, secret, shutdown, start_settings, system,
+    unix_socket, wiring,
 };
 use clap::ArgMatches;
 use futures::FutureExt;
@@ -154,8 +154,7 @@ async fn serve(
     core.spawn(resources::watch_memory(Arc::clone(&settings)).boxed());
     let ports = [bound.client, bound.cluster, bound.secure, bound.memcached];
     let mut listeners: Vec<_> = client_listeners(ports, certificates.as_ref()).into_iter().chain(bound.unix).collect();
-    listeners.extend(sentinel::listen(&settings, &bound.addresses, certificates.as_ref())?);
-    listeners.extend(super::cluster_clients::listen(&settings, &bound.addresses, certificates.as_ref())?);
+    listeners.extend(optional_listeners(&settings, &bound.addresses, certificates.as_ref())?);
     let identity = data_dir.identity();
     let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();
@@ -233,6 +232,35 @@ fn client_listeners(
     }
     listeners.extend(memcached.into_iter().map(either(PortKind::Client)).map(Listener::for_memcached));
     listeners
+}
+
+/// The listeners of the Sentinel port and the replica port, if those are set.
+fn optional_listeners(
+    settings: &Settings,
+    addresses: &[std::net::IpAddr],
+    certificates: Option<&Arc<Certificates>>,
+) -> Result<Vec<Listener>, (larder_tools::Failure, String)> {
+    let mut listeners = Vec::new();
+    for (name, kind, dependent) in [
+        (
+            setting!("sentinel-port"),
+            PortKind::Sentinel,
+            &[setting!("sentinel-password"), setting!("advertise-sentinel")][..],
+        ),
+        (setting!("replica-port"), PortKind::Replica, &[setting!("advertise-replica")]),
+    ] {
+        let port = settings.number(name) as u16;
+        if let Some(other) = dependent.iter().find(|other| port == 0 && settings.text(**other).is_some()) {
+            let owner = if kind == PortKind::Sentinel { "Sentinel" } else { "replica" };
+            return Err(misconfigured(format!("{other} applies to the {owner} port: set {name}, too")));
+        }
+        for address in addresses.iter().filter(|_| port != 0).map(|address| std::net::SocketAddr::new(*address, port)) {
+            let socket = larder_frontend::net::bind(address)
+                .map_err(|error| failed(format!("cannot listen on {address} ({name}): {error}")))?;
+            listeners.push(Listener::either(socket, kind, certificates.cloned()));
+        }
+    }
+    Ok(listeners)
 }
 
 /// Serves the HTTP port, which answers while the node still waits to join.

@@ -139,6 +139,21 @@ fn the_cluster_port_sends_clients_to_the_master() {
 }
 
 #[test]
+fn the_client_port_can_pass_for_a_standalone_redis() {
+    let node = Node::start(&[("cluster-discovery", "no")]);
+    let (mut plain, mut aware) = (node.connect(), node.connect_cluster());
+    for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER HELP", "READONLY", "ASKING"] {
+        assert_eq!(plain.say(command), "-ERR This instance has cluster support disabled");
+        assert!(!aware.say(command).starts_with('-'), "{command}");
+    }
+    assert!(plain.say("SENTINEL MASTERS").starts_with("-ERR unknown command 'SENTINEL'"));
+    assert!(!plain.say("LARDER HELP").starts_with('-'));
+    let name = format!("node_id:{}", aware.say("CLUSTER MYID"));
+    plain.send(b"INFO server\r\n");
+    while plain.line() != name {}
+}
+
+#[test]
 fn without_a_leader_the_cluster_is_down() {
     let node = Node::with_roles(&[], |id| if id < 6 { Role::Solo } else { Role::Follower(None) });
     let down: &[u8] = b"-CLUSTERDOWN The cluster is down\r\n";

@@ -131,12 +131,21 @@ impl Choice<'_> {
         for home in homes.difference(&serving) {
             let open: Vec<usize> = self.partitions_of(*home).filter(|index| masters[*index].is_none()).collect();
             let mut ports = self.ring(*home).into_iter().filter(|no| self.is_present(*no)).map(Endpoint::replica_port);
-            let free = ports.find(|port| !masters.contains(&Some(*port)));
+            let free = ports.find(|port| !masters.contains(&Some(*port)) && self.takes_all_or_none(*port, &open));
             let substitutes = free.map_or_else(|| self.spread(&open), |port| vec![Some(port); open.len()]);
             open.into_iter().zip(substitutes).for_each(|(index, substitute)| masters[index] = substitute);
         }
         let or_home = |(master, home): (Option<Endpoint>, &NodeNo)| master.unwrap_or(Endpoint::cluster_port(*home));
         masters.into_iter().zip(self.homes).map(or_home).collect()
+    }
+
+    /// Whether a replica port that takes these partitions takes all of its master's, or none. That master may also have
+    /// those of another home.
+    fn takes_all_or_none(&self, port: Endpoint, taken: &[usize]) -> bool {
+        let shards = &self.state.shards;
+        let of_master =
+            || (0..shards.masters.len()).filter(|at| Some(shards.masters[*at]) == shards.master_above(port));
+        of_master().all(|at| taken.contains(&at)) || !of_master().any(|at| taken.contains(&at))
     }
 
     /// Divides partitions among the cluster ports of other nodes, preferably of their leaders.

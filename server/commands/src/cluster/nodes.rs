@@ -195,18 +195,4 @@ mod tests {
         assert_eq!(node.run(&mut session, "CLUSTER REPLICAS x"), "-ERR Unknown node x\r\n");
         assert_eq!(node.run(&mut session, &format!("CLUSTER REPLICAS {}", "01".repeat(20))), "*0\r\n");
     }
-
-    #[test]
-    fn the_client_port_can_pass_for_a_standalone_redis() {
-        let node = StubNode::new();
-        node.settings.set(&[("cluster-discovery".to_owned(), "no".to_owned())]).unwrap();
-        let (mut plain, mut aware) = (node.connect(PortKind::Client), node.connect(PortKind::Cluster));
-        for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER INFO", "CLUSTER HELP", "READONLY", "ASKING"] {
-            assert_eq!(node.run(&mut plain, command), "-ERR This instance has cluster support disabled\r\n");
-            assert!(!node.run(&mut aware, command).starts_with('-'), "{command}");
-        }
-        assert!(node.run(&mut plain, "SENTINEL MASTERS").starts_with("-ERR unknown command 'SENTINEL'"));
-        assert!(node.run(&mut plain, "LARDER HELP").starts_with('*'));
-        assert!(node.run(&mut plain, "INFO server").contains(&format!("node_id:{}", "01".repeat(20))));
-    }
 }

@@ -16,6 +16,7 @@
 
 use super::blocking::{BlockedGuard, Parked};
 use super::gates::{self, Candidate, GateState, Keys, check};
+use super::runner::redirects;
 use super::transaction::queue::Transaction;
 use super::transaction::selected_after;
 use super::{ClientExecutor, Next, Prerequisite, runs_inside_multi};
@@ -96,20 +97,20 @@ impl ClientExecutor {
             self.runner.is_full = candidate.is_full;
             let is_tentative = !self.runner.cached.map.is_single
                 && gates::is_tentative(&self.gate_state(), entry)
-                && !self.runner.is_at_replica(candidate);
+                && !redirects::is_at_replica(&self.runner, candidate);
             self.runner.confinement = if is_tentative { Confinement::Tentative } else { Confinement::Final };
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
             if self.runner.session.readonly {
-                candidate.entry = self.runner.script_at_replica(candidate);
+                candidate.entry = redirects::script_at_replica(&self.runner, candidate);
             } else if self.runner.session.is_rest {
                 candidate.entry = entry.for_rest(self.runner.dispatcher.node.level());
             }
         }
         if self.runner.cluster.is_some()
             && !self.continues_transaction(candidate)
-            && let Some(moved) = self.runner.redirect(candidate)
+            && let Some(moved) = redirects::redirect(&mut self.runner, candidate)
         {
             self.reject(entry, moved, args, out);
             return Some(Next::Done);

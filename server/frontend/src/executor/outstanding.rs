@@ -3,7 +3,7 @@
 use super::keyed::Cursor;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pieces::{deliver_pieces, is_divisible};
-use super::runner::redirects::ReplicaReader;
+use super::runner::redirects::{self, ReplicaReader};
 use super::runner::reply_window::{Round, release_spare};
 use super::shared_writes::Sharing;
 use super::{ClientExecutor, cut_reads, meter};
@@ -152,7 +152,7 @@ impl ClientExecutor {
         mut delivered: Vec<Delivery>,
         out: &mut ReplyBuffer,
     ) -> Vec<Delivery> {
-        let reader = self.runner.replica_reader();
+        let reader = redirects::replica_reader(&self.runner);
         let (dispatcher, bytes) = (&self.runner.dispatcher, reply_bytes(&delivered));
         if bytes <= cost::REPLY_BYTES_MAX {
             fill_placeholders(dispatcher, &placeholders, &mut delivered, reader.as_ref(), out);

@@ -14,6 +14,7 @@ pub(super) use queue::Transaction;
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
+use super::runner::redirects;
 use super::runner::reply_window::release_spare;
 use super::wait::count_replicas;
 use bytes::{Bytes, BytesMut};
@@ -326,7 +327,7 @@ impl ClientExecutor {
             Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Delivery::Applied(replies) => {
                 self.log_queued_commands(transaction, &replies);
-                if let Some(reader) = self.runner.replica_reader().filter(|_| !transaction.writes) {
+                if let Some(reader) = redirects::replica_reader(&self.runner).filter(|_| !transaction.writes) {
                     let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
                     let moved = shared.filter_map(|((queued, _), at)| {
                         reader.redirection(queued.entry.index, place.slot, replies.get(at))

@@ -1,5 +1,5 @@
-//! Makes the node a Sentinel for clients: opens the Sentinel port, keeps the named node current, and has another one
-//! named before this one stops.
+//! Makes the node a Sentinel for clients: keeps the named node current, and has another one named before this one
+//! stops.
 
 mod election;
 pub(super) mod events;
@@ -9,40 +9,14 @@ pub(super) use monitor::start;
 
 use super::node::Node;
 use larder_base::clock;
-use larder_config::{Settings, setting};
-use larder_engine::client::{Client, HandoffMode, PortKind};
+use larder_engine::client::{Client, HandoffMode};
 use larder_engine::sentinel::HANDOFF_MS_MAX;
-use larder_frontend::net::{self, Certificates, Listener};
-use larder_tools::{Failure, failed, misconfigured};
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How long a stopping node gives its clients to leave: after `+switch-master`, and after closing their connections.
 const LEAVING_TIME: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// Binds `sentinel-port`, if it is set, on the addresses of the client port.
-pub(super) fn listen(
-    settings: &Settings,
-    addresses: &[IpAddr],
-    certificates: Option<&Arc<Certificates>>,
-) -> Result<Vec<Listener>, (Failure, String)> {
-    let port = settings.number(setting!("sentinel-port")) as u16;
-    if port == 0 {
-        let dependent = [setting!("sentinel-password"), setting!("advertise-sentinel")];
-        return match dependent.into_iter().find(|name| settings.text(*name).is_some()) {
-            Some(name) => Err(misconfigured(format!("{name} applies to the Sentinel port: set sentinel-port, too"))),
-            None => Ok(Vec::new()),
-        };
-    }
-    let bind = |address: SocketAddr| match net::bind(address) {
-        Ok(socket) => Ok(Listener::either(socket, PortKind::Sentinel, certificates.cloned())),
-        Err(error) => Err(failed(format!("cannot listen on {address} (sentinel-port): {error}"))),
-    };
-    addresses.iter().map(|address| bind(SocketAddr::new(*address, port))).collect()
-}
 
 /// Waits until no node names this stopping one any more, if another can take its place, and until Sentinel
 /// clients have had time to leave.

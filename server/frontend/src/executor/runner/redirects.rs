@@ -53,60 +53,57 @@ fn moved(topology: &Topology, slot: Slot, target: Endpoint) -> Option<Rejection>
     Some(Rejection::Moved(slot, topology.address_of(target)?.unbracketed()))
 }
 
-impl Runner {
-    /// The place of a command's keys and their master, if that is another server.
-    fn elsewhere(&self, candidate: &Candidate<'_>) -> Option<(Place, Endpoint)> {
-        let Keys::OnePartition(place) = candidate.keys else { return None };
-        let view = self.cluster.as_ref()?;
-        let target = view.target(place.slot, self.cached.now.boot_ns)?;
-        // A node of 0.4 redirects to a new leader before that one's topology has caught up.
-        let is_new_leader = view.topology.shards.version == 0 && self.dispatcher.partition(place.partition).leads();
-        (!is_script_without_keys(candidate) && !is_new_leader).then_some((place, target))
-    }
-
-    /// Whether the client has sent READONLY, and this node is shown as a replica for the keys, or has one of them.
-    fn serves_reads(&self, place: Place) -> bool {
-        let Some(view) = self.cluster.as_ref().filter(|_| self.session.readonly) else { return false };
-        let is_shown = view.topology.shards.master_above(view.here) == Some(view.topology.master_of_slot(place.slot));
-        (is_shown || !self.dispatcher.partition(place.partition).is_absent())
-            && !view.topology.is_leaving(view.here.node)
-    }
-
-    /// MOVED, if a command is for another server.
-    pub(in super::super) fn redirect(&mut self, candidate: &Candidate<'_>) -> Option<Rejection> {
-        let (place, target) = self.elsewhere(candidate)?;
-        if !candidate.entry.is_write() && self.serves_reads(place) {
-            return None;
-        }
-        let view = self.cluster.as_mut()?;
-        view.redirected_until_ns = self.cached.now.boot_ns + PIPELINE_NS;
-        moved(&view.topology, place.slot, target)
-    }
-
-    /// Whether this port is a replica for the command's keys, and accepts only reads of them.
-    pub(in super::super) fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
-        self.session.readonly && self.elsewhere(candidate).is_some_and(|(place, _)| self.serves_reads(place))
-    }
-
-    /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
-    /// writes.
-    pub(in super::super) fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static CommandEntry {
-        let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
-        if !self.is_at_replica(candidate) {
-            return entry;
-        }
-        let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);
-        if flags.is_some_and(|flags| flags.no_writes || !flags.declared) { entry.read_only_script() } else { entry }
-    }
-
-    /// Set if the client has sent READONLY on a port for cluster clients.
-    pub fn replica_reader(&self) -> Option<ReplicaReader> {
-        let view = self.cluster.as_ref().filter(|_| self.session.readonly)?;
-        Some(ReplicaReader { topology: Arc::clone(&view.topology), here: view.here })
-    }
+/// The place of a command's keys and their master, if that is another server.
+fn elsewhere(runner: &Runner, candidate: &Candidate<'_>) -> Option<(Place, Endpoint)> {
+    let Keys::OnePartition(place) = candidate.keys else { return None };
+    let view = runner.cluster.as_ref()?;
+    let target = view.target(place.slot, runner.cached.now.boot_ns)?;
+    // A node of 0.4 redirects to a new leader before that one's topology has caught up.
+    let is_new_leader = view.topology.shards.version == 0 && runner.dispatcher.partition(place.partition).leads();
+    (!is_script_without_keys(candidate) && !is_new_leader).then_some((place, target))
 }
 
-/// See [`Runner::replica_reader`].
+/// Whether the client has sent READONLY, and this node is shown as a replica for the keys, or has one of them.
+fn serves_reads(runner: &Runner, place: Place) -> bool {
+    let Some(view) = runner.cluster.as_ref().filter(|_| runner.session.readonly) else { return false };
+    let is_shown = view.topology.shards.master_above(view.here) == Some(view.topology.master_of_slot(place.slot));
+    (is_shown || !runner.dispatcher.partition(place.partition).is_absent()) && !view.topology.is_leaving(view.here.node)
+}
+
+/// MOVED, if a command is for another server.
+pub(in super::super) fn redirect(runner: &mut Runner, candidate: &Candidate<'_>) -> Option<Rejection> {
+    let (place, target) = elsewhere(runner, candidate)?;
+    if !candidate.entry.is_write() && serves_reads(runner, place) {
+        return None;
+    }
+    let view = runner.cluster.as_mut()?;
+    view.redirected_until_ns = runner.cached.now.boot_ns + PIPELINE_NS;
+    moved(&view.topology, place.slot, target)
+}
+
+/// Whether this port is a replica for the command's keys, and accepts only reads of them.
+pub(in super::super) fn is_at_replica(runner: &Runner, candidate: &Candidate<'_>) -> bool {
+    runner.session.readonly && elsewhere(runner, candidate).is_some_and(|(place, _)| serves_reads(runner, place))
+}
+
+/// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
+/// writes.
+pub(in super::super) fn script_at_replica(runner: &Runner, candidate: &Candidate<'_>) -> &'static CommandEntry {
+    let (entry, dispatcher) = (candidate.entry, &runner.dispatcher);
+    if !is_at_replica(runner, candidate) {
+        return entry;
+    }
+    let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);
+    if flags.is_some_and(|flags| flags.no_writes || !flags.declared) { entry.read_only_script() } else { entry }
+}
+
+/// Set if the client has sent READONLY on a port for cluster clients.
+pub fn replica_reader(runner: &Runner) -> Option<ReplicaReader> {
+    let view = runner.cluster.as_ref().filter(|_| runner.session.readonly)?;
+    Some(ReplicaReader { topology: Arc::clone(&view.topology), here: view.here })
+}
+
+/// See [`replica_reader`].
 pub struct ReplicaReader {
     topology: Arc<Topology>,
     here: Endpoint,
