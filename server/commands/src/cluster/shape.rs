@@ -77,6 +77,7 @@ mod tests {
     use larder_base::shards::Endpoint;
     use larder_base::topology::HostPort;
     use larder_engine::client::PortKind;
+    use larder_engine::node::NodePort;
     use std::sync::Arc;
 
     /// Node 2 has failed over to the replica port of node 1. That of node 2 is the replica of node 1.
@@ -131,5 +132,20 @@ mod tests {
         *node.topology.lock() = Arc::new(topology);
         assert!(!node.run(&mut session, "CLUSTER SLOTS").contains("80\r\n"));
         assert_eq!(node.run(&mut session, "CLUSTER NODES").matches("slave,fail ").count(), 2);
+    }
+
+    #[test]
+    fn only_jedis_finds_a_master_that_is_stopping() {
+        let node = after_a_failover();
+        let mut topology = node.topology.lock().as_ref().clone();
+        let mut earlier = topology.clone();
+        earlier.shards.masters[1] = Endpoint::cluster_port(NodeNo(2));
+        topology.shards.absent.insert(NodeNo(2));
+        topology.succeed(&earlier, (node.env().boot_ns)());
+        *node.topology.lock() = Arc::new(topology);
+        let mut session = node.connect(PortKind::Cluster);
+        assert!(!node.run(&mut session, "CLUSTER SLOTS").contains(":7380\r\n"));
+        node.run(&mut session, "CLIENT SETINFO LIB-NAME jedis");
+        assert!(node.run(&mut session, "CLUSTER SLOTS").contains(":7380\r\n"));
     }
 }

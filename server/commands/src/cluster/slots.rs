@@ -9,8 +9,8 @@ use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
-/// How long a former master stays in CLUSTER SLOTS as a replica although it is absent: Redis's `cluster-node-timeout`.
-/// Jedis never again sends a command without keys to a master that it has once missed there.
+/// How long Jedis finds an absent former master in CLUSTER SLOTS as a replica: Redis's `cluster-node-timeout`. It never
+/// again sends a command without keys to a master that it has once missed there. Other libraries would read from it.
 const LISTED_NS: u64 = 15_000_000_000;
 
 pub(super) static SLOTS: CommandSpec = CommandSpec {
@@ -44,11 +44,12 @@ fn slots(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     let (servers, ranges) = (shape::servers(&topology), shape::ranges(&topology));
     let ranges: Vec<_> =
         ranges.iter().filter_map(|range| Some((range, Server::of(&topology, range.master)?))).collect();
+    let listed_ns = if context.session.client.is_library("jedis") { LISTED_NS } else { 0 };
     reply.array_header(ranges.len());
     for (range, master) in &ranges {
         let partition = topology.partition_of(range.first);
         let is_listed =
-            |it: &&Server<'_>| it.is_usable || topology.was_master(it.endpoint, partition, LISTED_NS, now_ns);
+            |it: &&Server<'_>| it.is_usable || topology.was_master(it.endpoint, partition, listed_ns, now_ns);
         let replicas: Vec<&Server<'_>> = shape::replicas(&servers, range.master).filter(is_listed).collect();
         reply.array_header(3 + replicas.len());
         reply.integer(i64::from(range.first));
