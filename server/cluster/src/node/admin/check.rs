@@ -94,7 +94,10 @@ impl ClusterNode {
                 check::distrust(partition, mix(clock::boot_ns())).await;
                 CheckAnswer::Quarantined(true)
             }
-            CheckStep::IsQuarantined => CheckAnswer::Quarantined(check::is_quarantined(partition)),
+            // A merge or split passes the quarantine on to other partitions.
+            CheckStep::IsQuarantined => {
+                CheckAnswer::Quarantined(self.routes().partitions().iter().any(|it| check::is_quarantined(it)))
+            }
         })
     }
 }
