@@ -51,6 +51,8 @@ pub struct ClusterStatus {
     /// The nodes that are judged slow, and those that are cordoned, by number.
     pub slow: BTreeMap<u32, SlowNode>,
     pub cordoned: Vec<u32>,
+    /// The nodes that have restarted, and lack some of their replicas. They may not have reported their load yet.
+    pub recovering: Vec<u32>,
     /// The setting `replicas`; 0 if it is not known.
     pub replicas: u8,
     pub settings: SettingsStatus,

@@ -139,7 +139,7 @@ impl Node {
     /// The status of the cluster as this node knows it.
     pub fn cluster_status(&self) -> ClusterStatus {
         let state = self.cluster.state();
-        let mut stats = self.cluster.all_stats();
+        let stats = self.cluster.all_stats();
         let topology = self.topology();
         let is_reached = |no| topology.node(no).is_some_and(|node| node.connected);
         // A restarted node may be connected before the metadata group has recorded that its replicas are lost.
@@ -147,11 +147,7 @@ impl Node {
             let start = self.cluster.peers().start_of(no).zip(state.nodes.get(&no));
             start.is_some_and(|((incarnation, _), node)| incarnation > node.incarnation)
         };
-        let is_recovering = |no| is_reached(no) && (is_unregistered(no) || awaits_replicas(&state, no));
-        for (_, stats) in stats.iter_mut().filter(|(no, _)| is_recovering(**no)) {
-            let trouble = "it has restarted, and is getting its replicas back: stop no other node until that has ended";
-            stats.report.trouble.get_or_insert_with(|| trouble.to_owned());
-        }
+        let recovering = state.nodes.keys().filter(|no| is_unregistered(**no) || awaits_replicas(&state, **no));
         let ((moves, moving), scaling) = (moves(&state, &stats, is_reached), advise(&state, &stats));
         let loads = stats.iter().map(|(no, stats)| (no.0, stats.load())).collect();
         let ids = (0..state.partitions.len() as u16).map(PartitionId);
@@ -200,6 +196,7 @@ impl Node {
             partition_bytes,
             stalled,
             slow: self.cluster.member().slowness.slow_nodes().into_iter().map(|(no, slow)| (no.0, slow)).collect(),
+            recovering: recovering.map(|no| no.0).collect(),
             cordoned: state.nodes.values().filter(|node| node.cordoned).map(|node| node.no.0).collect(),
             replicas: state.cluster.as_ref().map_or(0, |cluster| cluster.settings.replicas),
             settings,

@@ -192,6 +192,16 @@ pub struct NodeStatus {
     pub workload: Option<Workload>,
 }
 
+/// The load of a node, whose trouble may be that it is recovering.
+fn load_of(cluster: &ClusterStatus, no: u32) -> Option<Load> {
+    let mut load = cluster.loads.get(&no).cloned();
+    if cluster.recovering.contains(&no) {
+        let trouble = "it has restarted, and is getting its replicas back: stop no other node until that has ended";
+        load.get_or_insert_default().report.trouble.get_or_insert_with(|| trouble.to_owned());
+    }
+    load
+}
+
 /// One partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionStatus {
@@ -255,9 +265,10 @@ impl Status {
             awaited: !node.connected && cluster.stalled.values().any(|nodes| nodes.contains(&node.no.0)),
             slow: cluster.slow.get(&node.no.0).copied().filter(|_| node.connected),
             cordoned: cluster.cordoned.contains(&node.no.0),
-            load: cluster.loads.get(&node.no.0).filter(|_| node.connected).cloned(),
+            load: load_of(&cluster, node.no.0).filter(|_| node.connected),
             workload: None,
         });
+        let nodes = nodes.collect();
         Self {
             health: None,
             totals: None,
@@ -275,7 +286,7 @@ impl Status {
             ready: cluster.unready.is_none(),
             reason: cluster.unready,
             trouble: cluster.trouble,
-            nodes: nodes.collect(),
+            nodes,
             partitions: partitions.collect(),
             moves: cluster.moves,
             moving: cluster.moving,

@@ -205,4 +205,13 @@ mod tests {
         assert!(shown(0).to_string().starts_with("healthy: ") && shown(2).to_string().starts_with("unavailable: "));
         assert!(shown(0).to_string().contains("(without the commands of 1 of the nodes)"));
     }
+
+    #[test]
+    fn a_recovering_node_degrades_the_cluster_before_its_first_report() {
+        let mut topology = topology(3, &[1]);
+        topology.owners[0].replicas = topology.nodes.iter().map(|node| node.no).collect();
+        let is_healthy =
+            |recovering| Status::new(&topology, ClusterStatus { recovering, ..Default::default() }).is_healthy();
+        assert_eq!([vec![], vec![2]].map(is_healthy), [true, false]);
+    }
 }
