@@ -13,6 +13,17 @@ fn connect(cluster: &Cluster, node: usize) -> Client {
     Client::connect(cluster[node].address(), LIMIT).unwrap()
 }
 
+/// GET on a cluster port, after at most one redirect.
+fn get_at_master(client: &mut Client, key: &str) -> String {
+    let command = format!("GET {key}");
+    match client.words(&command).unwrap() {
+        Value::Error(moved) if moved.starts_with("MOVED ") => {
+            Client::connect(moved.rsplit(' ').next().unwrap().parse().unwrap(), LIMIT).unwrap().say(&command)
+        }
+        reply => reply.text(),
+    }
+}
+
 fn json(client: &mut Client, command: &str) -> Json {
     serde_json::from_str(&client.call(command).text()).unwrap()
 }
@@ -138,7 +149,7 @@ fn values_ttls_and_blocked_clients_move_with_their_keys_and_cause_no_notificatio
         let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
         let aware = &mut Client::connect(address, LIMIT).unwrap();
         until_active(aware, |_| {});
-        assert_eq!(aware.call("GET q:string").text(), "a");
+        assert_eq!(get_at_master(aware, "q:string"), "a");
         assert!(
             matches!(aware.words("MGET q:string q:old").unwrap(), Value::Error(error) if error.starts_with("CROSSSLOT"))
         );

@@ -165,7 +165,7 @@ impl Client {
     }
 }
 
-/// Reads the next reply from a buffered stream.
+/// Reads the next reply from a buffered stream. A map, as in the reply to HELLO 3, becomes an array.
 pub fn read_value(stream: &mut impl BufRead) -> io::Result<Value> {
     let mut line = String::new();
     if stream.read_line(&mut line)? == 0 {
@@ -187,7 +187,7 @@ pub fn read_value(stream: &mut impl BufRead) -> io::Result<Value> {
                 Ok(Value::Bulk(Some(bytes.into())))
             }
         },
-        "*" => match usize::try_from(number()?) {
+        "*" | "%" => match usize::try_from(number()? * if kind == "%" { 2 } else { 1 }) {
             Err(_) => Ok(Value::Array(None)),
             Ok(length) => {
                 let elements = (0..length).map(|_| read_value(stream)).collect::<io::Result<_>>();
