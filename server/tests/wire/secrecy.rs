@@ -166,12 +166,13 @@ fn keyless_commands_reveal_no_data() {
     for (name, spec) in table::named().iter().filter(is_tried) {
         let arguments = usage::parse(spec.usage);
         tried += 1;
-        for _ in 0..CALLS {
+        for call in 0..CALLS {
             let mut words: Vec<&str> = name.split('|').collect();
             let named = words.len();
             append(&arguments, &mut rng, &mut words);
             for word in words[named..].iter_mut().filter(|word| **word == WORD) {
-                *word = values[rng.below(values.len())];
+                // Each value is tried at least once.
+                *word = values[if call < values.len() { call } else { rng.below(values.len()) }];
             }
             wire.send(&array(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()));
             wire.send(b"ping the-end\r\n");
