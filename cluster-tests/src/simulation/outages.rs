@@ -83,8 +83,13 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, mut bank: Bank, index: u
     record_fault(cluster, &what);
     sleep(ms(FAILOVER_MS)).await;
     bank.stop();
-    // A node that comes back late has given up on outcome recovery, and depends on RESOLVE.
-    sleep(ms(LATENCY_MS_MAX + below(OUTAGE_MS))).await;
+    sleep(ms(below(FAILOVER_MS))).await;
+    // A node that is paused during outcome recovery has no time left for it afterwards, and depends on RESOLVE.
+    if kind == 2 && below(2) == 0 {
+        record_fault(cluster, format!("node {no} is paused"));
+        current().pause(pid);
+    }
+    sleep(ms(LATENCY_MS_MAX + below(OUTAGE_MS - FAILOVER_MS))).await;
     cluster.mend();
     for ledger in bank.audit(true).await.iter().filter(|ledger| ledger.node != no) {
         if ledger.first_error.is_some() || ledger.latency_ms_max > LATENCY_MS_MAX {
