@@ -90,6 +90,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
 }
 
 #[test]
+#[ignore = "runs in .ci/long"]
 fn a_full_cache_serves_through_trouble_at_one_node() {
     run(0..8, Focus::on(&[Feature::LowLoad], &[Fault::FullCache]));
     let report = run(0..8, Focus::on(&[Feature::LowLoad], &[Fault::InterruptedResync]));
@@ -97,12 +98,14 @@ fn a_full_cache_serves_through_trouble_at_one_node() {
 }
 
 #[test]
+#[ignore = "runs in .ci/long"]
 fn one_redirect_suffices_in_planned_changes() {
     let report = run(0..4, Focus::on(&[Feature::LowLoad], &[Fault::PlannedChanges]));
     assert!(counted(&report, "redirects that cluster clients have followed") > 100);
 }
 
 #[test]
+#[ignore = "runs in .ci/long"]
 fn a_slow_node_slows_nobody_else() {
     let mut report = run(0..3, Focus::on(&[Feature::LowLoad], &[Fault::SlowNode]));
     report.take(run(0..3, Focus::on(&[Feature::Sharded, Feature::Wal, Feature::LowLoad], &[Fault::SlowNode])));
@@ -125,6 +128,7 @@ fn a_failover_takes_at_most_one_and_a_half_seconds() {
 }
 
 #[test]
+#[ignore = "runs in .ci/long"]
 fn a_large_cluster_survives_the_loss_of_a_zone() {
     let report = run(0..1, Focus::zones(25));
     assert_eq!(counted(&report, "completed rebalancings of zones"), 3);
