@@ -5,7 +5,7 @@ use larder_base::topology::{HostPort, PEER_PORT_OFFSET};
 use larder_cluster::rpc::own_address::Listening;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_frontend::net;
-use larder_tools::{Failure, failed, misconfigured};
+use larder_tools::{ExitError, failed, misconfigured};
 use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -121,7 +121,7 @@ pub(super) const OFFSETS: [(SettingName, u16); 3] =
     [(setting!("cluster-port"), 1000), (setting!("peer-port"), PEER_PORT_OFFSET), (setting!("http-port"), 2000)];
 
 /// Binds all ports, and records in the settings which they are.
-pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String)> {
+pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, ExitError> {
     if settings.is_socket_only() {
         return socket_only::bind(settings);
     }

@@ -47,7 +47,7 @@ mod wiring;
 
 use larder_base::text::printable_lines;
 use larder_config::normalized;
-use larder_tools::operator;
+use larder_tools::{ExitError, operator};
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -68,7 +68,7 @@ pub fn run() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err((failure, reason)) => {
+        Err(ExitError { failure, reason }) => {
             if !reason.is_empty() {
                 let _ = writeln!(std::io::stderr(), "larder: {}", printable_lines(&reason));
             }

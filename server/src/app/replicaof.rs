@@ -134,7 +134,7 @@ impl ReplicaOf {
             match released {
                 Ok(released) if released.is_deferred => tracing::info!("TTLs stay on hold for another import"),
                 Ok(released) => tracing::info!(count = released.keys, "TTLs are restored: keys expire again"),
-                Err((_, reason)) => return tracing::error!("{reason}"),
+                Err(reason) => return tracing::error!("{reason}"),
             }
             let latest = node.replica.generation.lock();
             if let Some(path) = marker.filter(|_| *latest == generation) {
@@ -193,7 +193,7 @@ pub(super) fn abandoned_ttls(node: &Node) -> Option<String> {
 async fn follow_forever(follower: &SourceFollower) {
     let mut last = String::new();
     loop {
-        let Err((_, reason)) = follower.run().await;
+        let Err(larder_tools::ExitError { reason, .. }) = follower.run().await;
         if reason != last {
             tracing::warn!(source = %follower.origin.server.address, %reason, "cannot follow; trying again");
         }

@@ -42,7 +42,7 @@ use larder_telemetry::{
     ClusterPage, CommandRequest, ConnectionHandle, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal,
     SpareCapacity, Stats, init_logs, serve_http,
 };
-use larder_tools::{Outcome, failed, misconfigured};
+use larder_tools::{ExitError, Outcome, failed, misconfigured};
 use rustls::ServerConfig;
 use std::net::TcpListener as StdListener;
 use std::path::Path;
@@ -239,7 +239,7 @@ fn optional_listeners(
     settings: &Settings,
     addresses: &[std::net::IpAddr],
     certificates: Option<&Arc<Certificates>>,
-) -> Result<Vec<Listener>, (larder_tools::Failure, String)> {
+) -> Result<Vec<Listener>, ExitError> {
     let mut listeners = Vec::new();
     for (name, kind, dependent) in [
         (

@@ -3,7 +3,7 @@
 
 use super::addresses::{self, BoundSockets};
 use larder_config::{Settings, default_of, setting};
-use larder_tools::{Failure, failed, misconfigured};
+use larder_tools::{ExitError, failed, misconfigured};
 use std::net::Ipv4Addr;
 
 /// Settings that make sense only if clients and other nodes can connect over TCP.
@@ -21,7 +21,7 @@ const NEED_TCP: [&str; 10] = [
 ];
 
 /// Binds the HTTP port, if `http-port` is set.
-pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String)> {
+pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, ExitError> {
     let is_set = |name: &&str| settings.find(name).is_some_and(|value| value != default_of(name));
     if let Some(name) = NEED_TCP.into_iter().find(is_set) {
         return Err(misconfigured(format!(

@@ -4,7 +4,7 @@ use clap::ArgMatches;
 use larder_commands::server::acl::user_lines;
 use larder_config::{INPUT, Settings, decode_text, explicit, setting};
 use larder_engine::spec::renames;
-use larder_tools::{Failure, misconfigured};
+use larder_tools::{ExitError, misconfigured};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -14,7 +14,7 @@ use std::path::Path;
 const INPUT_BYTES_MAX: usize = 16 << 20;
 
 /// The settings. Their users and renames are checked here, before the node has any files.
-pub(super) fn load(matches: &ArgMatches) -> Result<Settings, (Failure, String)> {
+pub(super) fn load(matches: &ArgMatches) -> Result<Settings, ExitError> {
     let file = matches.get_one::<String>("config").or(matches.get_one("FILE")).map(Path::new);
     let mut flags = explicit(matches).map_err(misconfigured)?;
     if matches.get_flag(INPUT) {

@@ -74,7 +74,7 @@ impl SyncSender {
 async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> Result<(), String> {
     let mut client = ClusterClient::connect(&server).await.map_err(|error| error.to_string())?;
     let mut file = FileWriter::create(path, TargetServer::Redis).map_err(|error| error.to_string())?;
-    dump_libraries(&mut client, &mut file).await.map_err(|(_, reason)| reason)?;
+    dump_libraries(&mut client, &mut file).await.map_err(|error| error.reason)?;
     if *keys != SentKeys::None {
         let wanted = |key: &[u8]| match keys {
             SentKeys::OfSlots(ranges) => {
@@ -84,8 +84,8 @@ async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> R
             SentKeys::All | SentKeys::None => true,
         };
         let warn = |warning| tracing::warn!("SYNC: {warning}");
-        let sizes = client.sizes(databases).await.map_err(|(_, reason)| reason)?;
-        dump_keys(&mut client, &mut file, sizes, wanted, |_, _| {}, warn).await.map_err(|(_, reason)| reason)?;
+        let sizes = client.sizes(databases).await.map_err(|error| error.reason)?;
+        dump_keys(&mut client, &mut file, sizes, wanted, |_, _| {}, warn).await.map_err(|error| error.reason)?;
     }
     file.finish().map_err(|error| error.to_string())
 }

@@ -2,7 +2,7 @@
 
 use larder_config::{Settings, setting};
 use larder_frontend::net::{BACKLOG, Listener};
-use larder_tools::{Failure, failed, misconfigured};
+use larder_tools::{ExitError, failed, misconfigured};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -37,7 +37,7 @@ fn identity(path: &Path) -> io::Result<(u64, Option<SystemTime>)> {
 }
 
 /// Listens on `unixsocket`, if that is set. As in Redis, a relative path starts at `dir`, if that was given.
-pub(super) fn listen(settings: &Settings) -> Result<Option<(Listener, SocketFile)>, (Failure, String)> {
+pub(super) fn listen(settings: &Settings) -> Result<Option<(Listener, SocketFile)>, ExitError> {
     let Some(path) = settings.text(setting!("unixsocket")) else { return Ok(None) };
     let base = if settings.has_data_dir() { settings.get(setting!("data-dir")) } else { String::new() };
     let path = Path::new(&base).join(path);

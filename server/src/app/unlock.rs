@@ -15,7 +15,7 @@ use larder_commands::server::acl::genpass::random;
 use larder_config::setting;
 use larder_engine::acl::user::digest;
 use larder_engine::node::NodePort;
-use larder_tools::{Failure, Outcome, failed, say};
+use larder_tools::{Outcome, failed, say, unreachable};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -170,19 +170,16 @@ fn wait(directory: &Path, request: &Request) -> Outcome {
         if begun.elapsed() > LIVENESS_CHECK_DELAY && !is_running {
             if !is_locked(directory).unwrap_or(true) {
                 let text = format!("no node runs with {}: start it first", directory.display());
-                return Err((Failure::Unreachable, text));
+                return Err(unreachable(text));
             }
             is_running = true;
             let _ = writeln!(io::stderr(), "waiting for the node, for up to {} seconds", LIMIT.as_secs());
         }
     }
-    Err((
-        Failure::Unreachable,
-        format!(
-            "the node with {} has not answered in time: its log may say why. One that waits for a cluster changes no users",
-            directory.display()
-        ),
-    ))
+    Err(unreachable(format!(
+        "the node with {} has not answered in time: its log may say why. One that waits for a cluster changes no users",
+        directory.display()
+    )))
 }
 
 /// Whether a node has locked the data directory.

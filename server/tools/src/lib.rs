@@ -11,6 +11,7 @@ pub mod operator;
 pub mod replies;
 
 use larder_base::text::printable_lines;
+use std::fmt::Display;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -37,21 +38,52 @@ impl From<Failure> for ExitCode {
     }
 }
 
-/// The result of a subcommand: on failure, the exit code and the message.
-pub type Outcome = Result<(), (Failure, String)>;
+impl Failure {
+    pub fn because(self, reason: impl Display) -> ExitError {
+        ExitError { failure: self, reason: reason.to_string() }
+    }
+}
+
+/// Why a subcommand has failed. An empty reason is not printed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct ExitError {
+    pub failure: Failure,
+    pub reason: String,
+}
+
+impl ExitError {
+    /// The same failure, with a text before its reason.
+    pub fn context(self, text: impl Display) -> Self {
+        self.failure.because(format_args!("{text}: {self}"))
+    }
+
+    /// The same failure, with a further reason.
+    pub fn and(self, more: impl Display) -> Self {
+        self.failure.because(format_args!("{self}; {more}"))
+    }
+}
+
+/// The result of a subcommand.
+pub type Outcome = Result<(), ExitError>;
 
 /// A failure, with `reason` as the message.
-pub fn failed(reason: impl std::fmt::Display) -> (Failure, String) {
-    (Failure::Failed, reason.to_string())
+pub fn failed(reason: impl Display) -> ExitError {
+    Failure::Failed.because(reason)
 }
 
 /// An invalid setting or argument.
-pub fn misconfigured(reason: impl std::fmt::Display) -> (Failure, String) {
-    (Failure::Misconfigured, reason.to_string())
+pub fn misconfigured(reason: impl Display) -> ExitError {
+    Failure::Misconfigured.because(reason)
+}
+
+/// A server that cannot be reached.
+pub fn unreachable(reason: impl Display) -> ExitError {
+    Failure::Unreachable.because(reason)
 }
 
 /// Writes to standard output; a reader that has gone away is no error.
-pub fn say(text: impl std::fmt::Display) {
+pub fn say(text: impl Display) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{}", printable_lines(&text.to_string())).and_then(|()| out.flush());
 }

@@ -1,6 +1,6 @@
 //! Interprets the replies that backup, import and export get from a cluster or another server.
 
-use crate::Failure;
+use crate::{ExitError, failed, unreachable};
 use bytes::Bytes;
 use larder_client::Value;
 
@@ -25,11 +25,11 @@ pub enum Error {
     Fatal(String),
 }
 
-impl From<Error> for (Failure, String) {
+impl From<Error> for ExitError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Transient(reason) => (Failure::Unreachable, reason),
-            Error::Reset(reason) | Error::Fatal(reason) => (Failure::Failed, reason),
+            Error::Transient(reason) => unreachable(reason),
+            Error::Reset(reason) | Error::Fatal(reason) => failed(reason),
         }
     }
 }

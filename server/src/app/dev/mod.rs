@@ -7,7 +7,7 @@ pub(super) use self::layout::command;
 use super::serve;
 use clap::ArgMatches;
 use larder_config::setting;
-use larder_tools::{Failure, Outcome, failed, misconfigured, say};
+use larder_tools::{ExitError, Outcome, failed, misconfigured, say};
 use layout::{Layout, Ports};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read, Write};
@@ -194,7 +194,7 @@ impl Cluster {
 
 impl Member {
     /// Starts the node, and returns its process id.
-    fn start(&mut self) -> Result<u32, (Failure, String)> {
+    fn start(&mut self) -> Result<u32, ExitError> {
         let file = std::fs::File::options().create(true).append(true).open(&self.log);
         let file = file.map_err(|error| failed(format!("{}: {error}", self.log.display())))?;
         let errors = file.try_clone().map_err(failed)?;

@@ -1,9 +1,9 @@
 //! A file that `larder restore` loads: a backup or a node's checkpoint.
 
+use super::checkpoint;
 use super::manifest::Manifest;
-use super::{BackupError, checkpoint};
-use crate::failed;
 use crate::indexes::{Fidelity, Index};
+use crate::{ExitError, failed};
 use larder_base::ids::PartitionId;
 use larder_base::text::Text;
 use larder_persist::checkpoint::{CheckpointFile, is_checkpoint};
@@ -58,7 +58,7 @@ pub struct Archive {
 
 impl Archive {
     /// Opens a file and verifies all of it. `progress` is called with the number of keys so far.
-    pub fn verify(path: &Path, progress: impl Fn(u64)) -> Result<Self, BackupError> {
+    pub fn verify(path: &Path, progress: impl Fn(u64)) -> Result<Self, ExitError> {
         let (content, manifest) = open(path).map_err(|reason| unreadable(path, reason))?;
         let (mut libraries, mut keys, mut databases, mut largest_payload_bytes) = (Vec::new(), 0, 0, 0);
         let mut coverage = checkpoint::Coverage::default();
@@ -88,7 +88,7 @@ impl Archive {
     }
 
     /// Reads the keys from the beginning.
-    pub(super) fn read_keys(&self) -> impl Iterator<Item = Result<ArchivedKey, BackupError>> {
+    pub(super) fn read_keys(&self) -> impl Iterator<Item = Result<ArchivedKey, ExitError>> {
         self.content.entries().filter_map(|entry| match entry {
             Ok(ArchiveRecord::ArchivedKey(key)) => Some(Ok(key)),
             Ok(ArchiveRecord::Library(_)) => None,
@@ -97,7 +97,7 @@ impl Archive {
     }
 }
 
-fn unreadable(path: &Path, reason: impl Display) -> BackupError {
+fn unreadable(path: &Path, reason: impl Display) -> ExitError {
     // Checkpoint errors already include the path.
     let path = if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() };
     let reason = reason.to_string();

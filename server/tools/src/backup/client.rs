@@ -1,10 +1,9 @@
 //! A cluster connection that survives failovers and the loss of its initial node.
 
-use super::BackupError;
 use crate::import::Server;
 use crate::indexes::Channel;
 use crate::replies::{self, Command, Reply, is_transient};
-use crate::{Failure, failed};
+use crate::{ExitError, Failure, failed, unreachable};
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_client::{Connection, Error, Value};
@@ -37,8 +36,8 @@ impl ClusterClient {
     }
 
     /// Connects to the node that has reported `status`, and fails over to another member if that node is lost.
-    pub async fn connect_to_cluster(server: &Server, status: &Status) -> Result<Self, BackupError> {
-        let mut client = Self::connect(server).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+    pub async fn connect_to_cluster(server: &Server, status: &Status) -> Result<Self, ExitError> {
+        let mut client = Self::connect(server).await.map_err(unreachable)?;
         for node in status.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left")) {
             let address = if node.id == status.me { Ok(server.address.clone()) } else { node.client.parse() };
             client.members.extend(address.map(|address| (node.id.clone(), Server { address, ..server.clone() })));
@@ -64,7 +63,7 @@ impl ClusterClient {
     pub(super) async fn pipeline<C: AsRef<[A]>, A: AsRef<[u8]>>(
         &mut self,
         commands: &[C],
-    ) -> Result<Vec<Reply>, BackupError> {
+    ) -> Result<Vec<Reply>, ExitError> {
         let begun = Instant::now();
         loop {
             let replies = self.connection.pipeline(commands).await.into_iter().map(|reply| match reply {
@@ -79,7 +78,7 @@ impl ClusterClient {
             };
             loop {
                 if begun.elapsed() > RETRY_TIMEOUT || self.connection.has_failed() && self.members.len() < 2 {
-                    return Err((Failure::Unreachable, format!("the cluster does not answer: {error}")));
+                    return Err(unreachable(format!("the cluster does not answer: {error}")));
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
                 if !self.connection.has_failed() || self.reconnect().await.is_some() {
@@ -108,16 +107,16 @@ impl ClusterClient {
         Some(())
     }
 
-    pub(super) async fn try_call(&mut self, command: &[&[u8]]) -> Result<Reply, BackupError> {
+    pub(super) async fn try_call(&mut self, command: &[&[u8]]) -> Result<Reply, ExitError> {
         Ok(self.pipeline(&[command]).await?.pop().unwrap_or(Ok(Value::Null)))
     }
 
     /// Sends a command for which an error reply is a failure.
-    pub async fn call(&mut self, command: &[&[u8]]) -> Result<Value, BackupError> {
+    pub async fn call(&mut self, command: &[&[u8]]) -> Result<Value, ExitError> {
         self.try_call(command).await?.map_err(|reason| failed(format!("{}: {reason}", command[0].escape_ascii())))
     }
 
-    pub(super) async fn select(&mut self, database: u64) -> Result<(), BackupError> {
+    pub(super) async fn select(&mut self, database: u64) -> Result<(), ExitError> {
         if database != self.database {
             self.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
             self.database = database;
@@ -126,7 +125,7 @@ impl ClusterClient {
     }
 
     /// The value of a cluster-wide setting. Empty if the node does not know it.
-    pub(super) async fn setting(&mut self, name: &str) -> Result<String, BackupError> {
+    pub(super) async fn setting(&mut self, name: &str) -> Result<String, ExitError> {
         match (self.try_call(&[b"CONFIG", b"GET", name.as_bytes()]).await?, &self.settings) {
             (Ok(reply), _) => Ok(reply.get(name).and_then(Value::as_str).unwrap_or_default().to_owned()),
             // `rename-command` has disabled CONFIG.
@@ -141,13 +140,13 @@ impl ClusterClient {
         }
     }
 
-    pub async fn number_setting(&mut self, name: &str) -> Result<u64, BackupError> {
+    pub async fn number_setting(&mut self, name: &str) -> Result<u64, ExitError> {
         self.setting(name).await?.parse().map_err(|_| failed(format!("the node does not report its setting {name}")))
     }
 
     /// The non-empty databases among the first `databases`, with their key counts. INFO would omit partitions whose
     /// leaders are slow to answer.
-    pub async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, BackupError> {
+    pub async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, ExitError> {
         let mut sizes = Vec::new();
         for database in 0..databases {
             self.select(database).await?;
@@ -158,7 +157,7 @@ impl ClusterClient {
     }
 
     /// The cluster's clock in Unix milliseconds, by which keys expire.
-    pub(super) async fn now_ms(&mut self) -> Result<u64, BackupError> {
+    pub(super) async fn now_ms(&mut self) -> Result<u64, ExitError> {
         let reply = self.call(&[b"TIME"]).await?;
         let part = |at: usize| reply.as_slice()?.get(at)?.as_str()?.parse::<u64>().ok();
         let time = part(0).zip(part(1)).map(|(seconds, micros)| seconds.saturating_mul(1000) + micros / 1000);
@@ -186,10 +185,10 @@ impl Channel for ClusterClient {
     async fn send(&mut self, database: u16, commands: Vec<Command>) -> replies::Result<Vec<Reply>> {
         let replies = match self.select(database.into()).await {
             Ok(()) => self.pipeline(&commands).await,
-            Err((Failure::Failed, reason)) => Ok(vec![Err(reason); commands.len()]),
+            Err(ExitError { failure: Failure::Failed, reason }) => Ok(vec![Err(reason); commands.len()]),
             Err(lost) => Err(lost),
         };
-        replies.map_err(|(_, reason)| replies::Error::Transient(reason))
+        replies.map_err(|error| replies::Error::Transient(error.reason))
     }
 }
 

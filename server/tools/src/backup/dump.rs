@@ -4,11 +4,10 @@
 //! and a position in the order of the keys' hashes. That order is the same on all replicas, and whether keys are merged
 //! or not. So a step that has failed is repeated from the same cursor at any node, and no key is missed.
 
-use super::BackupError;
 use super::client::ClusterClient;
 use super::snapshot::dump_snapshot;
-use crate::failed;
 use crate::replies::{Reply, SCAN_COUNT, scan_page};
+use crate::{ExitError, failed};
 use bytes::Bytes;
 use larder_client::Value;
 use larder_rdb::file_writer::FileWriter;
@@ -18,14 +17,14 @@ use std::collections::HashSet;
 const BATCH_BYTES: u64 = 8 << 20;
 
 /// The code of the cluster's function libraries.
-pub(super) async fn libraries(client: &mut ClusterClient) -> Result<Vec<Bytes>, BackupError> {
+pub(super) async fn libraries(client: &mut ClusterClient) -> Result<Vec<Bytes>, ExitError> {
     let list = client.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await?;
     let code = |library: &Value| library.get("library_code")?.as_bytes().cloned();
     list.as_slice().and_then(|list| list.iter().map(code).collect()).ok_or_else(|| failed("FUNCTION LIST: no code"))
 }
 
 /// Writes the function libraries, and returns their number.
-pub async fn dump_libraries(client: &mut ClusterClient, file: &mut FileWriter) -> Result<usize, BackupError> {
+pub async fn dump_libraries(client: &mut ClusterClient, file: &mut FileWriter) -> Result<usize, ExitError> {
     let libraries = libraries(client).await?;
     libraries.iter().try_for_each(|code| file.library(code)).map_err(unwritten)?;
     Ok(libraries.len())
@@ -52,7 +51,7 @@ pub async fn dump_keys(
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64, u64),
     warn: impl FnOnce(String),
-) -> Result<u64, BackupError> {
+) -> Result<u64, ExitError> {
     let total = sizes.iter().map(|(_, keys)| keys).sum();
     match dump_snapshot(client, file, &wanted, |written| progress(written, total)).await? {
         Ok((written, warning)) => {
@@ -94,13 +93,13 @@ fn no_snapshot(reason: &str) -> String {
     )
 }
 
-async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), BackupError> {
+async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), ExitError> {
     let reply = client.call(&[b"SCAN", cursor, b"COUNT", SCAN_COUNT]).await?;
     scan_page(&reply).ok_or_else(|| failed("SCAN: the reply has no cursor and keys"))
 }
 
 /// Groups keys by the size of their values, so that memory stays bounded here and on the node.
-async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec<Bytes>>, BackupError> {
+async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec<Bytes>>, ExitError> {
     let commands: Vec<[&[u8]; 3]> = keys.iter().map(|key| [&b"MEMORY"[..], b"USAGE", key]).collect();
     let sizes = client.pipeline(&commands).await?;
     let (mut batches, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
@@ -121,7 +120,7 @@ async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec
     Ok(batches)
 }
 
-async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, BackupError> {
+async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, ExitError> {
     // A transaction for each key would cost a round trip between nodes each. It is needed only where the expiry time
     // changes.
     let names: [&[u8]; 3] = [b"PEXPIRETIME", b"DUMP", b"PEXPIRETIME"];
@@ -147,7 +146,7 @@ async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[B
     Ok(written)
 }
 
-async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Value, Value), BackupError> {
+async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Value, Value), ExitError> {
     let commands: [&[&[u8]]; 4] = [&[b"MULTI"], &[b"DUMP", key], &[b"PEXPIRETIME", key], &[b"EXEC"]];
     match value_of(key, client.pipeline(&commands).await?.pop())?.as_slice() {
         Some([payload, expiry]) => Ok((payload.clone(), expiry.clone())),
@@ -155,14 +154,14 @@ async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Valu
     }
 }
 
-fn value_of(key: &[u8], reply: Option<Reply>) -> Result<Value, BackupError> {
+fn value_of(key: &[u8], reply: Option<Reply>) -> Result<Value, ExitError> {
     reply.unwrap_or_else(|| Err("no reply".to_owned())).map_err(|reason| unread(key, &reason))
 }
 
-fn unread(key: &[u8], reason: &str) -> BackupError {
+fn unread(key: &[u8], reason: &str) -> ExitError {
     failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
 }
 
-pub(super) fn unwritten(error: std::io::Error) -> BackupError {
+pub(super) fn unwritten(error: std::io::Error) -> ExitError {
     failed(format!("the file cannot be written: {error}"))
 }

@@ -1,9 +1,9 @@
 //! Loads the functions and keys of a file into a cluster, and verifies that the keys were not evicted.
 
+use super::Archive;
 use super::archive::ArchivedKey;
 use super::client::ClusterClient;
-use super::{Archive, BackupError};
-use crate::failed;
+use crate::{ExitError, failed};
 use std::iter::Peekable;
 
 /// Maximum keys and bytes per batch.
@@ -14,12 +14,12 @@ const CLOCK_MARGIN_MS: u64 = 1000;
 
 /// The next keys, all of one database. Empty at the end.
 fn next_batch(
-    keys: &mut Peekable<impl Iterator<Item = Result<ArchivedKey, BackupError>>>,
-) -> Result<Vec<ArchivedKey>, BackupError> {
+    keys: &mut Peekable<impl Iterator<Item = Result<ArchivedKey, ExitError>>>,
+) -> Result<Vec<ArchivedKey>, ExitError> {
     let (mut batch, mut bytes) = (Vec::<ArchivedKey>::new(), 0);
     while batch.len() < BATCH_KEYS && bytes < BATCH_BYTES {
         let database = batch.first().map(|key| key.database);
-        let belongs = |next: &Result<ArchivedKey, BackupError>| match (next, database) {
+        let belongs = |next: &Result<ArchivedKey, ExitError>| match (next, database) {
             (Ok(next), Some(database)) => next.database == database,
             _ => true,
         };
@@ -32,7 +32,7 @@ fn next_batch(
 
 /// Stores everything, replacing keys and libraries of the same name. Returns how many keys were left out because they
 /// have expired. `progress` is called with the number of keys so far.
-pub async fn load(client: &mut ClusterClient, archive: &Archive, progress: impl Fn(u64)) -> Result<u64, BackupError> {
+pub async fn load(client: &mut ClusterClient, archive: &Archive, progress: impl Fn(u64)) -> Result<u64, ExitError> {
     for code in &archive.libraries {
         client.call(&[b"FUNCTION", b"LOAD", b"REPLACE", code]).await?;
     }
@@ -69,7 +69,7 @@ pub async fn count_missing(
     client: &mut ClusterClient,
     archive: &Archive,
     progress: impl Fn(u64),
-) -> Result<u64, BackupError> {
+) -> Result<u64, ExitError> {
     let (mut keys, mut done, mut missing) = (archive.read_keys().peekable(), 0, 0);
     loop {
         let batch = next_batch(&mut keys)?;

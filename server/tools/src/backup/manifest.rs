@@ -1,11 +1,10 @@
 //! The manifest of a backup: users, cluster settings and search indexes. It is JSON in the first auxiliary field of the
 //! RDB file, which Redis skips.
 
-use super::BackupError;
 use super::client::ClusterClient;
-use crate::failed;
 use crate::import::files::{MANIFEST_BYTES_MAX, MANIFEST_FIELD, manifest_of};
 use crate::indexes::{self, Index, Indexes};
+use crate::{ExitError, failed};
 use larder_base::clock;
 use larder_base::text::Text;
 use larder_commands::cluster::larder::Status;
@@ -57,7 +56,7 @@ fn is_cluster_wide(setting: &Setting) -> bool {
 
 impl Manifest {
     /// Reads the manifest from the cluster that reported `status`.
-    pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, BackupError> {
+    pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, ExitError> {
         let mut settings = BTreeMap::new();
         for setting in SETTINGS.iter().filter(|setting| is_cluster_wide(setting)) {
             // CONFIG GET shows a policy even if none was chosen.
@@ -121,7 +120,7 @@ impl Manifest {
         Ok(Some(manifest))
     }
 
-    pub async fn restore_settings(&self, client: &mut ClusterClient) -> Result<(), BackupError> {
+    pub async fn restore_settings(&self, client: &mut ClusterClient) -> Result<(), ExitError> {
         for (name, value) in &self.settings {
             client.call(&[b"CONFIG", b"SET", name.as_bytes(), value.as_bytes()]).await?;
         }
@@ -142,7 +141,7 @@ impl Manifest {
 
     /// Drops the users that the cluster has, which always include `default`. Returns the names of those that differ,
     /// escaped.
-    pub async fn drop_existing_users(&mut self, client: &mut ClusterClient) -> Result<Vec<String>, BackupError> {
+    pub async fn drop_existing_users(&mut self, client: &mut ClusterClient) -> Result<Vec<String>, ExitError> {
         let mut existing = if self.users.is_empty() { BTreeMap::new() } else { users(client).await? };
         existing.entry(Text(UNCHANGED_DEFAULT.0.into())).or_insert_with(|| Text(UNCHANGED_DEFAULT.1.into()));
         existing.retain(|name, rules| self.users.remove(name).is_some_and(|saved| saved != *rules));
@@ -150,7 +149,7 @@ impl Manifest {
     }
 
     /// The last step of a restore. The connection's own user comes last of all, since it may lose its permissions.
-    pub async fn restore_users(&self, client: &mut ClusterClient) -> Result<RestoredUsers, BackupError> {
+    pub async fn restore_users(&self, client: &mut ClusterClient) -> Result<RestoredUsers, ExitError> {
         if self.users.is_empty() {
             return Ok(RestoredUsers::default());
         }
@@ -171,11 +170,11 @@ impl Manifest {
     }
 }
 
-pub(super) async fn own_user(client: &mut ClusterClient) -> Result<Vec<u8>, BackupError> {
+pub(super) async fn own_user(client: &mut ClusterClient) -> Result<Vec<u8>, ExitError> {
     Ok(client.call(&[b"ACL", b"WHOAMI"]).await?.as_bytes().map(|name| name.to_vec()).unwrap_or_default())
 }
 
-async fn users(client: &mut ClusterClient) -> Result<BTreeMap<Text, Text>, BackupError> {
+async fn users(client: &mut ClusterClient) -> Result<BTreeMap<Text, Text>, ExitError> {
     let list = client.call(&[b"ACL", b"LIST"]).await?;
     let mut users = BTreeMap::new();
     for line in list.as_slice().unwrap_or_default() {

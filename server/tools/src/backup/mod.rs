@@ -21,6 +21,3 @@ pub use dump::{check_databases, dump_keys, dump_libraries};
 pub use load::{count_missing, load};
 pub use manifest::Manifest;
 pub use preflight::{Existing, check_indexes, check_target};
-
-/// An exit code and an error message.
-type BackupError = (crate::Failure, String);

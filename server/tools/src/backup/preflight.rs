@@ -2,8 +2,8 @@
 
 use super::client::ClusterClient;
 use super::manifest::own_user;
-use super::{Archive, BackupError, dump};
-use crate::{failed, indexes};
+use super::{Archive, dump};
+use crate::{ExitError, failed, indexes};
 use larder_base::feature_level::FeatureLevel;
 
 /// How a restore treats existing keys and functions.
@@ -15,11 +15,7 @@ pub enum Existing {
 }
 
 /// Fails if the restore is certain not to complete, or would mix data without `--merge`.
-pub async fn check_target(
-    client: &mut ClusterClient,
-    archive: &Archive,
-    existing: Existing,
-) -> Result<(), BackupError> {
+pub async fn check_target(client: &mut ClusterClient, archive: &Archive, existing: Existing) -> Result<(), ExitError> {
     let databases = client.number_setting("databases").await?;
     if archive.databases > databases {
         return Err(failed(format!(
@@ -53,7 +49,7 @@ pub async fn check_indexes(
     archive: &Archive,
     existing: Existing,
     level: u8,
-) -> Result<(), BackupError> {
+) -> Result<(), ExitError> {
     let (saved, databases) = (archive.manifest.indexes(), client.number_setting("databases").await?);
     if !saved.all.is_empty() && level < FeatureLevel::SEARCH.0 {
         return Err(failed("the file has search indexes, which need version 0.4 and `larder upgrade --finish`"));
@@ -75,11 +71,7 @@ pub async fn check_indexes(
     Ok(())
 }
 
-async fn check_permissions(
-    client: &mut ClusterClient,
-    archive: &Archive,
-    existing: Existing,
-) -> Result<(), BackupError> {
+async fn check_permissions(client: &mut ClusterClient, archive: &Archive, existing: Existing) -> Result<(), ExitError> {
     let manifest = &archive.manifest;
     let needed = [
         (true, "TIME"),

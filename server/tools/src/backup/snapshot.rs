@@ -1,10 +1,9 @@
 //! Reads a point-in-time snapshot of a cluster into an RDB file, with LARDER SNAPSHOT.
 
-use super::BackupError;
 use super::checkpoint::keys;
 use super::client::ClusterClient;
 use super::dump::unwritten;
-use crate::failed;
+use crate::{ExitError, failed};
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::Value;
@@ -33,7 +32,7 @@ pub async fn dump_snapshot(
     file: &mut FileWriter,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64),
-) -> Result<Result<(u64, Option<String>), String>, BackupError> {
+) -> Result<Result<(u64, Option<String>), String>, ExitError> {
     let start = file.position().map_err(unwritten)?;
     for _ in 0..ATTEMPTS_MAX {
         let snapshot = match open(client).await? {
@@ -56,7 +55,7 @@ pub async fn dump_snapshot(
     Err(failed(format!("the snapshot was interrupted {ATTEMPTS_MAX} times: try again when the cluster is stable")))
 }
 
-async fn open(client: &mut ClusterClient) -> Result<Result<Snapshot, String>, BackupError> {
+async fn open(client: &mut ClusterClient) -> Result<Result<Snapshot, String>, ExitError> {
     let begun = Instant::now();
     while begun.elapsed() < BUSY_MAX {
         match client.try_call(&[b"LARDER", b"SNAPSHOT", b"OPEN"]).await? {
@@ -74,7 +73,7 @@ fn parse_snapshot(reply: &Value) -> Option<Snapshot> {
     Some(Snapshot { now_ms: now_ms.as_i64()?.unsigned_abs(), handles })
 }
 
-fn malformed() -> BackupError {
+fn malformed() -> ExitError {
     failed("LARDER SNAPSHOT: the reply is malformed")
 }
 
@@ -86,7 +85,7 @@ async fn read(
     snapshot: &Snapshot,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64),
-) -> Result<Option<(u64, u64)>, BackupError> {
+) -> Result<Option<(u64, u64)>, ExitError> {
     let mut unread: VecDeque<_> = snapshot
         .handles
         .iter()

@@ -4,7 +4,7 @@
 use super::aof::{AofError, AofReader};
 use super::follower::StopReason;
 use super::{LoadProgress, Target, manifest};
-use crate::{Failure, Outcome, failed};
+use crate::{ExitError, Outcome, failed};
 use bytes::Bytes;
 use larder_persist::checkpoint::is_checkpoint;
 use larder_rdb::file::{FileError, FileReader, Record};
@@ -38,11 +38,11 @@ struct Part {
     end: u64,
 }
 
-fn explained(name: &str, error: impl Display) -> (Failure, String) {
+fn explained(name: &str, error: impl Display) -> ExitError {
     failed(format!("{name}: {error}"))
 }
 
-fn unreadable(name: &str, error: impl Display) -> (Failure, String) {
+fn unreadable(name: &str, error: impl Display) -> ExitError {
     failed(format!("{name}: {error}. Nothing was imported"))
 }
 
@@ -52,7 +52,7 @@ impl Files {
     ///
     /// # Errors
     /// If one is missing, truncated or damaged.
-    pub async fn check(path: &Path, report_warning: fn(String)) -> Result<Self, (Failure, String)> {
+    pub async fn check(path: &Path, report_warning: fn(String)) -> Result<Self, ExitError> {
         let name = path.display().to_string();
         let listed = match path.is_dir() {
             true => Some(manifest::find(path).and_then(|manifest| manifest::files(&manifest))),
@@ -81,7 +81,7 @@ impl Files {
             let name = path.display().to_string();
             let file = File::open(path).map_err(|error| explained(&name, error))?;
             let end = file.metadata().map_err(|error| explained(&name, error))?.len();
-            Ok::<_, (Failure, String)>(Part { name, file, rdb_end: 0, end })
+            Ok::<_, ExitError>(Part { name, file, rdb_end: 0, end })
         };
         let paths = listed.unwrap_or_else(|| vec![path.to_owned()]);
         let mut parts = paths.iter().map(|path| open(path)).collect::<Result<Vec<_>, _>>()?;
@@ -124,7 +124,7 @@ fn directory_that_lists(path: &Path) -> Option<&Path> {
 
 impl Part {
     /// Reads it all, and returns the number of its commands.
-    async fn check(&mut self, may_be_empty: bool) -> Result<u64, (Failure, String)> {
+    async fn check(&mut self, may_be_empty: bool) -> Result<u64, ExitError> {
         rewind(&self.name, &self.file)?;
         let mut first = [0];
         let has_commands_only = match self.file.read_at(&mut first, 0).map_err(|error| explained(&self.name, error))? {
@@ -187,7 +187,7 @@ fn rewind(name: &str, mut file: &File) -> Outcome {
 }
 
 /// Reads the RDB part of a file, and returns its length.
-async fn check_rdb(name: &str, file: &File) -> Result<u64, (Failure, String)> {
+async fn check_rdb(name: &str, file: &File) -> Result<u64, ExitError> {
     rewind(name, file)?;
     let mut reader = FileReader::new(file).map_err(|error| match error {
         FileError::Foreign => explained(name, "it is no RDB file and no AOF"),

@@ -9,7 +9,7 @@ use super::writes::{deletes_documents, search_write};
 use super::{Direct, Hold, ImportStats, LoadProgress, Server, Target, info, survey};
 use crate::indexes::{self, Indexes};
 use crate::replies::is_transient;
-use crate::{Failure, Outcome, failed};
+use crate::{ExitError, Outcome, failed, unreachable};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use larder_rdb::file::{FileError, FileItem, FileReader, Record};
@@ -46,11 +46,11 @@ pub struct SourceFollower {
 pub(super) enum StopReason {
     /// Writes are missing, so a full sync is needed.
     Gap(String),
-    Failed((Failure, String)),
+    Failed(ExitError),
 }
 
-impl From<(Failure, String)> for StopReason {
-    fn from(failure: (Failure, String)) -> Self {
+impl From<ExitError> for StopReason {
+    fn from(failure: ExitError) -> Self {
         Self::Failed(failure)
     }
 }
@@ -67,7 +67,7 @@ impl SourceFollower {
     ///
     /// # Errors
     /// If the server sends nothing, or the cluster takes nothing.
-    pub async fn run(&self) -> Result<Infallible, (Failure, String)> {
+    pub async fn run(&self) -> Result<Infallible, ExitError> {
         loop {
             match self.sync_and_replicate().await {
                 Ok(never) => match never {},
@@ -128,19 +128,16 @@ impl SourceFollower {
         Ok(())
     }
 
-    async fn connect(&self) -> Result<Target, (Failure, String)> {
+    async fn connect(&self) -> Result<Target, ExitError> {
         let target = Target::connect(self.target.clone(), true, self.report_warning).await;
-        let mut target = target.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+        let mut target = target.map_err(unreachable)?;
         target.hold = Some(Arc::clone(&self.hold));
         Ok(target)
     }
 
     /// Replaces the cluster's data with the snapshots. Each primary gets a connection of its own, since its stream
     /// selects databases and opens transactions.
-    async fn store_all(
-        &self,
-        snapshots: Vec<Snapshot>,
-    ) -> Result<Vec<(Target, WriteStream, Arc<Stream>)>, (Failure, String)> {
+    async fn store_all(&self, snapshots: Vec<Snapshot>) -> Result<Vec<(Target, WriteStream, Arc<Stream>)>, ExitError> {
         let length = |snapshot: &Snapshot| snapshot.file.metadata().map_or(0, |metadata| metadata.len());
         let mut done = LoadProgress { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
         let (mut shards, mut uncopied) = (Vec::new(), ImportStats::default());
@@ -199,7 +196,7 @@ impl SourceFollower {
     }
 
     /// Waits for a server that is not ready.
-    async fn find_primaries(&self) -> Result<Primaries, (Failure, String)> {
+    async fn find_primaries(&self) -> Result<Primaries, ExitError> {
         loop {
             self.status.set_phase(Phase::Waiting);
             match self.origin.find().await {
@@ -210,7 +207,7 @@ impl SourceFollower {
         }
     }
 
-    async fn receive_all(&self, primaries: &Primaries) -> Result<Vec<Snapshot>, (Failure, String)> {
+    async fn receive_all(&self, primaries: &Primaries) -> Result<Vec<Snapshot>, ExitError> {
         let sizes = vec![Cell::new((0u64, None::<u64>)); primaries.all.len()];
         let sizes = sizes.as_slice();
         try_join_all(primaries.all.iter().zip(sizes).map(|(primary, size)| {
@@ -228,7 +225,7 @@ impl SourceFollower {
         &self,
         primary: &Arc<Primary>,
         on_progress: impl Fn(u64, Option<u64>),
-    ) -> Result<Snapshot, (Failure, String)> {
+    ) -> Result<Snapshot, ExitError> {
         let source = primary.server();
         loop {
             let mut file = tempfile::tempfile_in(&self.directory)

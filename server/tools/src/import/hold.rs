@@ -8,7 +8,7 @@ use super::Server;
 use super::handoff::other_nodes;
 use super::release::{self, ReleaseSummary};
 use super::target::is_transient;
-use crate::{Failure, failed};
+use crate::{ExitError, failed};
 use larder_client::{Connection, Error};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -66,7 +66,7 @@ impl Hold {
     ///
     /// # Errors
     /// If the cluster refuses, or is unavailable for a minute.
-    pub async fn release(&self, on_progress: impl Fn(u64)) -> Result<ReleaseSummary, (Failure, String)> {
+    pub async fn release(&self, on_progress: impl Fn(u64)) -> Result<ReleaseSummary, ExitError> {
         let mut released = ReleaseSummary::default();
         if !self.has_keys.load(Ordering::Relaxed) {
             return Ok(released);

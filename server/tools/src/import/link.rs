@@ -9,7 +9,7 @@
 
 use super::Server;
 use super::spool::Spool;
-use crate::{Failure, failed};
+use crate::{ExitError, failed, unreachable};
 use bytes::BytesMut;
 use larder_client::{BytesLink, Connection, Error, Value};
 use larder_frontend::resp::{self, Reply, ReplyDecoder};
@@ -66,7 +66,7 @@ impl From<Error> for LinkError {
 
 impl LinkError {
     /// The exit code and message for the operator.
-    pub fn explain(self, source: &Server) -> (Failure, String) {
+    pub fn explain(self, source: &Server) -> ExitError {
         let name = &source.address;
         match self {
             Self::Refused(reason) | Self::Denied(reason) if reason.starts_with("NOAUTH") => failed(format!(
@@ -83,7 +83,7 @@ impl LinkError {
                 let may_want_tls = source.tls.is_none() && !error.contains("Connection refused");
                 let advice = if may_want_tls { ". Perhaps it wants TLS" } else { "" };
                 let whose = if error.contains(&name.to_string()) { String::new() } else { format!("{name}: ") };
-                (Failure::Unreachable, format!("{whose}{error}{advice}"))
+                unreachable(format!("{whose}{error}{advice}"))
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use super::link::LinkError;
 use super::{Server, info};
-use crate::{Failure, Outcome, failed};
+use crate::{ExitError, Outcome, failed};
 use larder_client::{Address, Connection, Error, Options, Topology, Value};
 use larder_protocol::SLOTS;
 use parking_lot::Mutex;
@@ -43,12 +43,12 @@ impl Origin {
     ///
     /// # Errors
     /// If the server cannot be queried, or the primaries that it names do not cover all data.
-    pub async fn primaries(&self) -> Result<Primaries, (Failure, String)> {
+    pub async fn primaries(&self) -> Result<Primaries, ExitError> {
         self.find().await.map_err(|error| error.explain(&self.server))
     }
 
     /// Finds one of the primaries, even while slots migrate.
-    pub(crate) async fn first_primary(&self) -> Result<Arc<Primary>, (Failure, String)> {
+    pub(crate) async fn first_primary(&self) -> Result<Arc<Primary>, ExitError> {
         match self.discover().await {
             Ok(primaries) => Ok(Arc::clone(&primaries.all[0])),
             Err(error) => Err(error.explain(&self.server)),

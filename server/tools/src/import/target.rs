@@ -9,7 +9,7 @@ use super::sample::Sample;
 use super::writes::{divided, has_metadata, is_about_producers, is_duplicate, is_settled, translated};
 use super::{Direct, Hold, Server};
 use crate::indexes::{self, Indexes};
-use crate::{Failure, Outcome, failed};
+use crate::{Outcome, failed, unreachable};
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::{Connection, Error, Value};
@@ -313,7 +313,7 @@ impl Target {
             batch = left;
             while let Some(error) = last.take() {
                 if begun.elapsed() > RETRY_TIMEOUT {
-                    return Err((Failure::Unreachable, error.to_string()));
+                    return Err(unreachable(error));
                 }
                 tokio::time::sleep(PAUSE).await;
                 last = self.reconnect().await.err();

@@ -52,7 +52,7 @@ impl NotificationFeed {
     /// # Errors
     /// If a primary cannot be reached, or is found not to send the notifications.
     pub async fn open(origin: Origin) -> Result<Self> {
-        let primaries = origin.primaries().await.map_err(|(_, reason)| Error::Transient(reason))?;
+        let primaries = origin.primaries().await.map_err(|error| Error::Transient(error.reason))?;
         let (located, trouble) = (Instant::now(), "subscribing to notifications".to_owned());
         let mut feed = Self { origin, primaries, located, subscriptions: Vec::new(), needs_scan: false, trouble };
         while feed.receive().await.map_err(Error::Fatal)?.is_none() {
@@ -70,7 +70,7 @@ impl NotificationFeed {
     async fn find_primaries(&self) -> std::result::Result<Primaries, String> {
         let reason = match self.origin.primaries().await {
             Ok(found) => return Ok(found),
-            Err((_, reason)) => reason,
+            Err(error) => error.reason,
         };
         for server in self.primaries.servers() {
             let origin = Origin { server, master_name: None };

@@ -23,7 +23,7 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     }
     let outcome = Signals::new()?.interrupt(write(remote, path, &progress), "interrupted").await;
     progress.end();
-    outcome.map_err(|(failure, reason)| (failure, format!("no backup was written: {reason}")))
+    outcome.map_err(|error| error.context("no backup was written"))
 }
 
 fn verify(path: &Path, json: bool, progress: &Progress) -> Outcome {

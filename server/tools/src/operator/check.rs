@@ -1,7 +1,7 @@
 //! `larder check`.
 
 use super::{Remote, Status};
-use crate::{Failure, Outcome, failed, say};
+use crate::{ExitError, Failure, Outcome, failed, say};
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::node::check::{PartitionCheck, ReplicaState};
 use serde_json::json;
@@ -38,7 +38,7 @@ pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
                 checks.push(check);
                 line
             }
-            Err((Failure::Failed, reason)) if reason.contains("partition") => {
+            Err(ExitError { failure: Failure::Failed, reason }) if reason.contains("partition") => {
                 errors.push(json!({ "partition": partition, "error": reason }));
                 reason
             }
@@ -65,5 +65,5 @@ pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
         (differing, _) if repair => say(format_args!("replicas that still differ: {differing}")),
         (differing, _) => say(format_args!("replicas that differ: {differing}; larder check --repair resyncs them")),
     }
-    if has_passed { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
+    if has_passed { Ok(()) } else { Err(Failure::Unhealthy.because("")) }
 }

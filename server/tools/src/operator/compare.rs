@@ -8,7 +8,7 @@ use crate::import::info::{self, Database};
 use crate::import::{Sample, SampledKey, Server};
 use crate::mirror::equality::{flatten, is_same, is_similar_document, same_number};
 use crate::mirror::model::Item;
-use crate::{Failure, failed};
+use crate::{ExitError, failed, unreachable};
 use larder_base::clock;
 use larder_client::{Connection, Value};
 use larder_commands::generic::hyperloglog_registers;
@@ -28,7 +28,7 @@ const RECOUNT_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of differing keys that are named.
 const NAMED_MAX: usize = 10;
 
-type Result<T> = std::result::Result<T, (Failure, String)>;
+type Result<T> = std::result::Result<T, ExitError>;
 
 /// How many keys a database has on both servers.
 pub(super) struct Count {
@@ -110,10 +110,6 @@ impl Comparison {
 /// The databases of a server that have keys.
 pub(super) async fn databases(connection: &mut Connection) -> Result<Vec<Database>> {
     info::databases_without_markers(connection).await.map_err(failed)
-}
-
-fn unreachable(error: larder_client::Error) -> (Failure, String) {
-    (Failure::Unreachable, error.to_string())
 }
 
 /// The replication offset of a server.

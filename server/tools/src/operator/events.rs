@@ -2,18 +2,18 @@
 
 use super::screen::Screen;
 use super::{Remote, WATCH_PERIOD};
-use crate::{Failure, Outcome, failed, say};
+use crate::{ExitError, Failure, Outcome, failed, say};
 use larder_base::clock::UnixMs;
 use larder_commands::cluster::larder::events::line;
 use larder_engine::node::{Event, Events};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
-async fn fetch(remote: &mut Remote) -> Result<Events, (Failure, String)> {
-    let text = remote.call(&["LARDER", "EVENTS", "JSON"]).await.map_err(|(failure, reason)| {
-        match reason.starts_with("unknown subcommand") {
+async fn fetch(remote: &mut Remote) -> Result<Events, ExitError> {
+    let text = remote.call(&["LARDER", "EVENTS", "JSON"]).await.map_err(|error| {
+        match error.reason.starts_with("unknown subcommand") {
             true => failed(format!("{} runs an older version, which has no event log", remote.address)),
-            false => (failure, reason),
+            false => error,
         }
     })?;
     serde_json::from_str(&text).map_err(|error| failed(format!("{}: {error}", remote.address)))
@@ -42,7 +42,7 @@ pub(super) async fn follow(remote: &mut Remote) -> Outcome {
         tokio::time::sleep(WATCH_PERIOD).await;
         (events, is_lost) = match fetch(remote).await {
             Ok(log) => (log.events, false),
-            Err((failure, reason)) if failure == Failure::Unreachable || reason.contains("not joined") => {
+            Err(ExitError { failure, reason }) if failure == Failure::Unreachable || reason.contains("not joined") => {
                 if !is_lost {
                     let _ = writeln!(std::io::stderr(), "larder: waiting for {} to come back", remote.address);
                 }

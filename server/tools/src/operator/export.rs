@@ -4,7 +4,7 @@ use super::import::report_warning;
 use super::remote_keys::Source;
 use super::{Progress, Remote, mirror};
 use crate::backup::{ClusterClient, dump_keys};
-use crate::{Failure, Outcome, failed, indexes, misconfigured, say};
+use crate::{ExitError, Outcome, failed, indexes, misconfigured, say, unreachable};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use larder_rdb::file::{FileError, FileItem, FileReader, FileValue, Record};
@@ -32,8 +32,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
     let on_progress = |count, total| progress.show_bar("writing", count, total, format_args!("{count} keys"));
-    let mut client =
-        ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+    let mut client = ClusterClient::connect(&remote.server()).await.map_err(unreachable)?;
     let indexes = indexes::list(&mut client).await?;
     let left_out = Vec::from_iter(indexes.all.iter().map(ToString::to_string).chain(indexes.unlisted));
     let ExportSummary { keys, warnings, too_deep } =
@@ -75,7 +74,7 @@ async fn write_file(
     path: &Path,
     reads: TargetServer,
     on_progress: impl Fn(u64, u64),
-) -> Result<ExportSummary, (Failure, String)> {
+) -> Result<ExportSummary, ExitError> {
     let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
     let mut writer = FileWriter::create(path, reads).map_err(explained)?;
     for code in source.libraries().await {

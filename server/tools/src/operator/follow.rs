@@ -122,8 +122,8 @@ async fn catch_up(status: &Status) -> Outcome {
     for stream in status.streams() {
         let source = stream.primary.locate().await;
         let missing = |why: String| failed(format!("{}: {why}. Its last writes may be missing here", source.address));
-        let goal = compare::offset(&source).await.unwrap_or_else(|(failure, why)| {
-            outcome = Err((failure, missing(why).1));
+        let goal = compare::offset(&source).await.unwrap_or_else(|error| {
+            outcome = Err(error.failure.because(missing(error.reason)));
             stream.received.load(Ordering::Relaxed)
         });
         let (mut last, mut moved) = (0, Instant::now());

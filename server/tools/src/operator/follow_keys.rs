@@ -53,6 +53,6 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, e
     let reasons = stats.left_out_reason().into_iter().chain(Evictions::reason(evictions.count().await));
     reasons.fold(outcome, |outcome, reason| match outcome {
         Ok(()) => Err(failed(reason)),
-        Err((failure, first)) => Err((failure, format!("{first}; {reason}"))),
+        Err(first) => Err(first.and(reason)),
     })
 }

@@ -8,7 +8,7 @@ use crate::import::{
     ADVICE, Direct, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target,
     survey,
 };
-use crate::{Failure, Outcome, failed, misconfigured, say};
+use crate::{ExitError, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_client::Url;
@@ -90,7 +90,7 @@ async fn from_files(
     from: &str,
     target: &mut Target,
     progress: &Progress,
-) -> Result<Findings, (Failure, String)> {
+) -> Result<Findings, ExitError> {
     if let Err(error) = std::fs::metadata(from) {
         let has_port = from.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         let hint = if has_port { format!(". A running server is redis://{from}") } else { String::new() };
@@ -150,7 +150,7 @@ pub(super) async fn release(
     hold: &Hold,
     signals: &mut Signals,
     progress: &Progress,
-) -> Result<ReleaseSummary, (Failure, String)> {
+) -> Result<ReleaseSummary, ExitError> {
     progress.end();
     let releasing = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys")));
     let reason = format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}");
@@ -163,12 +163,12 @@ pub(super) async fn release(
     match (outcome, released) {
         (Ok(()), released) => released,
         (Err(failure), Ok(_)) => Err(failure),
-        (Err((failure, reason)), Err((_, more))) => Err((failure, format!("{reason}; {more}"))),
+        (Err(first), Err(more)) => Err(first.and(more)),
     }
 }
 
-fn if_compared(compared: Result<Comparison, (Failure, String)>) -> Option<Comparison> {
-    compared.map_err(|(_, why)| report_warning(format!("values cannot be compared: {why}"))).ok()
+fn if_compared(compared: Result<Comparison, ExitError>) -> Option<Comparison> {
+    compared.map_err(|why| report_warning(format!("values cannot be compared: {why}"))).ok()
 }
 
 pub(super) fn show_loaded(progress: &Progress, LoadProgress { bytes, total_bytes, keys }: LoadProgress) {
@@ -256,7 +256,7 @@ async fn from_servers(
     only: Option<u64>,
     target: &mut Target,
     progress: &Progress,
-) -> Result<Findings, (Failure, String)> {
+) -> Result<Findings, ExitError> {
     let primaries = origin.primaries().await?;
     let servers = primaries.servers();
     // Nothing is copied unless all primaries answer.
@@ -288,7 +288,7 @@ async fn from_servers(
     Ok(Findings { compared: if_compared(compare::run(&servers, &remote.server(), only).await), ..Findings::default() })
 }
 
-async fn connect(server: &Server) -> Result<Source, (Failure, String)> {
+async fn connect(server: &Server) -> Result<Source, ExitError> {
     Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await
 }
 
@@ -298,7 +298,7 @@ pub(super) async fn survey_source(
     servers: &[Server],
     only: Option<u64>,
     stats: &mut ImportStats,
-) -> Result<u64, (Failure, String)> {
+) -> Result<u64, ExitError> {
     let mut total = 0;
     for server in servers {
         let databases = databases(&mut connect(server).await?, only).await?;
@@ -313,7 +313,7 @@ pub(super) async fn survey_source(
 }
 
 /// The databases to copy, and how many keys each has.
-async fn databases(source: &mut Source, only: Option<u64>) -> Result<Vec<(u64, u64)>, (Failure, String)> {
+async fn databases(source: &mut Source, only: Option<u64>) -> Result<Vec<(u64, u64)>, ExitError> {
     let mut databases = source.databases().await?;
     databases.retain(|(database, _)| only.is_none_or(|only| only == *database));
     if let (Some(only), true) = (only, databases.is_empty()) {

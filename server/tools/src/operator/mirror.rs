@@ -9,7 +9,7 @@ use crate::mirror::endpoint::Endpoint;
 use crate::mirror::model::{Error, Feed, Scope};
 use crate::mirror::target::{Claim, Target};
 use crate::mirror::wire::ChangeFeed;
-use crate::{Failure, Outcome, failed, misconfigured, say};
+use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_base::env::Env;
@@ -43,7 +43,7 @@ pub(super) struct Job {
 }
 
 /// The server of a URL on the command line.
-pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, (Failure, String)> {
+pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, ExitError> {
     let Url { address, mut options, is_secure, .. } = url.parse().map_err(misconfigured)?;
     if address.host.contains('?') {
         return Err(misconfigured("the URL takes no parameters: leave out the ? and what follows. TLS is rediss://"));
@@ -55,7 +55,7 @@ pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, (Fail
 }
 
 /// The keys that `--prefix`, `--database` and the URL's database select.
-pub(super) fn scope_of(matches: &ArgMatches, url: &str) -> Result<Scope, (Failure, String)> {
+pub(super) fn scope_of(matches: &ArgMatches, url: &str) -> Result<Scope, ExitError> {
     let in_url = url.parse::<Url>().map_err(misconfigured)?.database.map(u16::try_from).transpose();
     let in_url = in_url.map_err(|_| misconfigured("the URL's database is out of range"))?;
     let database = matches.get_one::<u16>("database").copied().or(in_url);
@@ -169,14 +169,14 @@ async fn release(target: &mut Target, keeps_marker: bool) -> Outcome {
             }
         }
     };
-    let silent = |_| Err((Failure::Unreachable, format!("the target does not confirm the mirror's end. {RESUMES}")));
+    let silent = |_| Err(unreachable(format!("the target does not confirm the mirror's end. {RESUMES}")));
     timeout(CLEANUP_TIMEOUT, releasing).await.unwrap_or_else(silent)
 }
 
 /// Waits for the operator's signal, if the mirror `follows`, and then for the last changes.
 async fn until_finished(mirror: &Mirror, follows: bool, is_import: bool, signals: &mut Signals) -> Outcome {
     if follows && signals.next_is_terminate().await && !is_import {
-        return Err((Failure::Terminated, format!("stopped by SIGTERM. {RESUMES}")));
+        return Err(Failure::Terminated.because(format!("stopped by SIGTERM. {RESUMES}")));
     }
     if follows && lag_ms(&mirror.report()).is_none_or(|ms| ms > IN_STEP_MS) {
         report_warning("finishing once the rest is copied. Another Ctrl-C stops at once".into());
@@ -294,7 +294,7 @@ impl Reporter {
     /// A mirror that has not finished stays in the status, with its reason.
     async fn end(&mut self, mirror: &Mirror, outcome: &Outcome) -> Result<(), Error> {
         match (outcome, &self.name) {
-            (Err((_, reason)), _) => self.send(&mirror.report(), reason).await,
+            (Err(error), _) => self.send(&mirror.report(), &error.reason).await,
             (Ok(()), Some(name)) => self.source.call(&["LARDER", "MIRROR", "FORGET", name]).await.map(drop),
             (Ok(()), None) => Ok(()),
         }

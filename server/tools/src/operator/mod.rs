@@ -23,7 +23,7 @@ mod signals;
 mod tls;
 
 use crate::import::Server;
-use crate::{Failure, Outcome, failed, misconfigured, say};
+use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};
 use clap::ArgMatches;
 use larder_client::{Address, Connection, Error, Options, Tls};
 use larder_commands::cluster::larder::{NodeStatus, Status};
@@ -101,7 +101,7 @@ struct Remote {
 }
 
 impl Remote {
-    fn new(matches: &ArgMatches) -> Result<Self, (Failure, String)> {
+    fn new(matches: &ArgMatches) -> Result<Self, ExitError> {
         let url = address::read(matches, |name| std::env::var(name).ok()).map_err(misconfigured)?;
         let tls = if url.is_secure { tls::from_files(matches).map(Some) } else { tls::wanted(matches) };
         let tls = tls.map_err(misconfigured)?;
@@ -117,7 +117,7 @@ impl Remote {
         self.server().connect().await
     }
 
-    async fn call(&mut self, words: &[&str]) -> Result<String, (Failure, String)> {
+    async fn call(&mut self, words: &[&str]) -> Result<String, ExitError> {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
@@ -129,7 +129,7 @@ impl Remote {
     }
 
     /// Succeeds if the node answers anything, even that it wants a password or takes no more clients.
-    async fn ping(&self) -> Result<(), (Failure, String)> {
+    async fn ping(&self) -> Result<(), ExitError> {
         let ping = async { self.connect().await?.call(&[b"PING"]).await };
         match ping.await {
             Ok(_) | Err(Error::Reply(_)) => Ok(()),
@@ -137,7 +137,7 @@ impl Remote {
         }
     }
 
-    fn explain(&self, error: Error) -> (Failure, String) {
+    fn explain(&self, error: Error) -> ExitError {
         match error {
             Error::Reply(text) if text.starts_with("ERR unknown command 'LARDER'") => {
                 failed(format!("{} is no Larder node", self.address))
@@ -161,14 +161,14 @@ impl Remote {
             {
                 let error = error.to_string();
                 let hint = "Give the node's client port, and --tls or --cacert if it wants TLS";
-                (Failure::Unreachable, format!("{}. {hint}", error.split("; does the port").next().unwrap_or_default()))
+                unreachable(format!("{}. {hint}", error.split("; does the port").next().unwrap_or_default()))
             }
-            Error::Connect { .. } => (Failure::Unreachable, error.to_string()),
-            error => (Failure::Unreachable, format!("{}: {error}", self.address)),
+            Error::Connect { .. } => unreachable(error),
+            error => unreachable(format!("{}: {error}", self.address)),
         }
     }
 
-    async fn status(&mut self) -> Result<Status, (Failure, String)> {
+    async fn status(&mut self) -> Result<Status, ExitError> {
         let asked = self.call(&STATUS).await;
         let text = match asked {
             Err(refused) if self.connection.is_none() && self.options.password.is_some() => {
@@ -205,7 +205,7 @@ async fn status(remote: &mut Remote, verbose: bool) -> Outcome {
         true => say(serde_json::to_string_pretty(&status).map_err(failed)?),
         false => say(status.to_text(verbose).trim_end()),
     }
-    if status.is_healthy() { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
+    if status.is_healthy() { Ok(()) } else { Err(Failure::Unhealthy.because("")) }
 }
 
 /// Refreshes the status each second. An unreachable node is retried.
@@ -215,8 +215,10 @@ async fn watch(remote: &mut Remote, verbose: bool) -> Outcome {
         let text = match remote.status().await {
             Ok(status) if remote.json => serde_json::to_string(&status).map_err(failed)?,
             Ok(status) => status.to_text(verbose),
-            Err((Failure::Unreachable, reason)) if remote.json => json!({ "unreachable": reason }).to_string(),
-            Err((Failure::Unreachable, reason)) => reason,
+            Err(ExitError { failure: Failure::Unreachable, reason }) if remote.json => {
+                json!({ "unreachable": reason }).to_string()
+            }
+            Err(ExitError { failure: Failure::Unreachable, reason }) => reason,
             refused => return refused.map(drop),
         };
         if screen.show(text.trim_end()).is_err() {
@@ -347,7 +349,7 @@ async fn plan(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         true => say(serde_json::to_string_pretty(&plan).map_err(failed)?),
         false => say(plan.to_string().trim_end()),
     }
-    if plan.has_memory { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
+    if plan.has_memory { Ok(()) } else { Err(Failure::Unhealthy.because("")) }
 }
 
 async fn drain(remote: &mut Remote, name: &str) -> Outcome {
@@ -397,10 +399,10 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
                     count => format!("{} left, {} led{rest}", replicas(count), now.leads),
                 });
             }
-            Err((failure, reason)) => {
+            Err(error) => {
                 failures += 1;
                 if failures >= FAILURES_MAX {
-                    return Err((failure, reason));
+                    return Err(error);
                 }
             }
         }
@@ -468,7 +470,7 @@ async fn remove(remote: &mut Remote, name: &str, force_quorum: bool) -> Outcome 
     done(remote.json, "removed", &node, "is removed; its replicas are rebuilt on other nodes")
 }
 
-async fn find(remote: &mut Remote, name: &str) -> Result<NodeStatus, (Failure, String)> {
+async fn find(remote: &mut Remote, name: &str) -> Result<NodeStatus, ExitError> {
     let status = remote.status().await?;
     status.find(name).cloned().map_err(failed)
 }

@@ -2,7 +2,7 @@
 
 use super::signals::Signals;
 use super::{Remote, address};
-use crate::{Failure, Outcome, failed, misconfigured, say};
+use crate::{ExitError, Outcome, failed, misconfigured, say, unreachable};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use larder_client::Address;
 use larder_config::parse_node_address;
@@ -89,9 +89,9 @@ fn nodes(remote: &Remote, matches: &ArgMatches) -> Result<Nodes, String> {
     Ok(Nodes { addresses, options: remote.options.clone(), tls: remote.tls.clone(), database: database.unwrap_or(0) })
 }
 
-fn explain(error: Error) -> (Failure, String) {
+fn explain(error: Error) -> ExitError {
     match error {
-        Error::Unreachable(reason) => (Failure::Unreachable, reason),
+        Error::Unreachable(reason) => unreachable(reason),
         error => failed(error),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::import::{Server, info};
 use crate::replies::{SCAN_COUNT, scan_page};
-use crate::{Failure, failed};
+use crate::{ExitError, failed, unreachable};
 use larder_base::clock;
 use larder_client::{Address, Connection, Error, Value};
 
@@ -26,7 +26,7 @@ pub struct Source {
 
 impl Source {
     /// Connects. `password` is the hint on how to supply a password, for the error message.
-    pub async fn connect(server: Server, password: &str) -> Result<Self, (Failure, String)> {
+    pub async fn connect(server: Server, password: &str) -> Result<Self, ExitError> {
         let connection = server.connect().await;
         let address = server.address;
         let mut connection = connection.map_err(|error| match error {
@@ -34,7 +34,7 @@ impl Source {
                 failed(format!("{address} wants a password: give {password}"))
             }
             Error::Reply(text) => failed(format!("{address}: {text}")),
-            error => (Failure::Unreachable, error.to_string()),
+            error => unreachable(error),
         })?;
         // Reading all keys must not change their LRU order. Servers before Redis 7.2 lack this command.
         let _ = connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"]).await;
@@ -46,19 +46,19 @@ impl Source {
         Ok(Self { address, connection, cursor: b"0".to_vec(), has_deadlines })
     }
 
-    async fn call(&mut self, words: &[&[u8]]) -> Result<Value, (Failure, String)> {
+    async fn call(&mut self, words: &[&[u8]]) -> Result<Value, ExitError> {
         self.connection.call(words).await.map_err(|error| failed(format!("{}: {error}", self.address)))
     }
 
     /// The databases that have keys, and how many each has.
-    pub async fn databases(&mut self) -> Result<Vec<(u64, u64)>, (Failure, String)> {
+    pub async fn databases(&mut self) -> Result<Vec<(u64, u64)>, ExitError> {
         let databases = info::databases(&mut self.connection).await;
         let databases = databases.map_err(|error| failed(format!("{}: {error}", self.address)))?;
         Ok(databases.iter().map(|database| (database.number, database.keys)).collect())
     }
 
     /// The code of its function libraries. Fails if it may have some and does not list them.
-    pub async fn all_libraries(&mut self) -> Result<Vec<Vec<u8>>, (Failure, String)> {
+    pub async fn all_libraries(&mut self) -> Result<Vec<Vec<u8>>, ExitError> {
         let error = match libraries(&mut self.connection).await {
             Ok(libraries) => return Ok(libraries),
             Err(error) => error,
@@ -79,14 +79,14 @@ impl Source {
     }
 
     /// Begins to read a database.
-    pub async fn select(&mut self, database: u64) -> Result<(), (Failure, String)> {
+    pub async fn select(&mut self, database: u64) -> Result<(), ExitError> {
         self.cursor = b"0".to_vec();
         self.call(&[b"SELECT", database.to_string().as_bytes()]).await.map(drop)
     }
 
     /// The next items, and whether more may follow. Keys that go meanwhile are left out; one that is moved may come
     /// twice.
-    pub async fn next(&mut self) -> Result<(Vec<DumpedKey>, bool), (Failure, String)> {
+    pub async fn next(&mut self) -> Result<(Vec<DumpedKey>, bool), ExitError> {
         let cursor = std::mem::take(&mut self.cursor);
         let reply = self.call(&[b"SCAN", &cursor, b"COUNT", SCAN_COUNT]).await?;
         let (next, keys) = scan_page(&reply).ok_or_else(|| failed(format!("{}: SCAN has no cursor", self.address)))?;

@@ -3,7 +3,7 @@
 use super::signals::Signals;
 use super::{Progress, Remote};
 use crate::backup::{Archive, ClusterClient, Existing, check_indexes, check_target, count_missing, load};
-use crate::{Failure, Outcome, failed, indexes, say};
+use crate::{ExitError, Outcome, failed, indexes, say};
 use clap::ArgMatches;
 use larder_base::text::shown;
 use serde_json::json;
@@ -25,8 +25,8 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         (_, true) => Existing::Merge,
         _ => Existing::Refuse,
     };
-    let unchanged = |(failure, reason): (Failure, String)| (failure, format!("nothing was changed: {reason}"));
-    let incomplete = |(failure, reason): (Failure, String)| (failure, format!("the restore is incomplete: {reason}"));
+    let unchanged = |error: ExitError| error.context("nothing was changed");
+    let incomplete = |error: ExitError| error.context("the restore is incomplete");
 
     let show = |keys| progress.show_often(&format!("verifying the file, {keys} keys"));
     let mut archive = Archive::verify(path, show).map_err(unchanged)?;
@@ -95,7 +95,7 @@ async fn restore_data(
     archive: &Archive,
     existing: Existing,
     progress: &Progress,
-) -> Result<u64, (Failure, String)> {
+) -> Result<u64, ExitError> {
     if existing == Existing::Flush {
         client.call(&[b"FLUSHALL"]).await?;
         client.call(&[b"FUNCTION", b"FLUSH"]).await?;

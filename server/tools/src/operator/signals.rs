@@ -1,13 +1,13 @@
 //! SIGINT and SIGTERM for commands that must clean up, or report partial work, before they exit.
 
-use crate::{Failure, failed};
+use crate::{ExitError, failed};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Once this is created, neither signal ends the process by itself, even after it is dropped.
 pub(super) struct Signals([Signal; 2]);
 
 impl Signals {
-    pub fn new() -> Result<Self, (Failure, String)> {
+    pub fn new() -> Result<Self, ExitError> {
         Ok(Self([signal(SignalKind::interrupt()).map_err(failed)?, signal(SignalKind::terminate()).map_err(failed)?]))
     }
 
@@ -27,9 +27,9 @@ impl Signals {
     /// Runs `work`. A signal cancels it, and the error is then `reason`.
     pub async fn interrupt<T>(
         &mut self,
-        work: impl Future<Output = Result<T, (Failure, String)>>,
+        work: impl Future<Output = Result<T, ExitError>>,
         reason: &str,
-    ) -> Result<T, (Failure, String)> {
+    ) -> Result<T, ExitError> {
         tokio::select! {
             outcome = work => outcome,
             () = self.next() => Err(failed(reason)),

@@ -57,9 +57,9 @@ impl fmt::Display for Endpoint {
 
 impl Endpoint {
     pub async fn connect(origin: Origin) -> Result<Self> {
-        let primary = origin.first_primary().await.map_err(|(failure, reason)| match failure {
-            Failure::Unreachable => Error::Transient(reason),
-            _ => Error::Fatal(reason),
+        let primary = origin.first_primary().await.map_err(|error| match error.failure {
+            Failure::Unreachable => Error::Transient(error.reason),
+            _ => Error::Fatal(error.reason),
         })?;
         let link = Link::open(primary.server()).await?;
         let first = link.instance.clone();
