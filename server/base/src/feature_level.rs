@@ -120,6 +120,8 @@ impl FeatureLevel {
     pub const AVOIDED_NODES: Self = Self(5);
     /// The metadata group keeps the masters and replicas that cluster clients see.
     pub const SHARDS: Self = Self(5);
+    /// Mirrors read large values in slices.
+    pub const VALUE_CURSORS: Self = Self(5);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.

@@ -84,6 +84,8 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &search::documents::TOUCH_DOCUMENTS,
     &search::documents::LIST_DOCUMENTS,
     &search::documents::DELETE_DOCUMENT,
+    &cluster::larder::changes::FETCH_ITEMS,
+    &cluster::larder::changes::READ_SLICE,
 ];
 
 #[cfg(test)]

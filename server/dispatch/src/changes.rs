@@ -1,8 +1,10 @@
 //! LARDER CHANGES: the change feed of the whole cluster, for mirrors. The node keeps no state for it.
 //!
 //! ```text
-//! POLL cursor              --> cluster id, losses, cursor, is complete, has a gap, records
-//! READ [database key ...]  --> cluster id, losses, an item for each key
+//! POLL cursor                --> cluster id, losses, cursor, is complete, has a gap, records
+//! READ [database key ...]    --> cluster id, losses, an item for each key
+//! FETCH [database key ...]   --> the same, but a large item is only named as such
+//! SLICE database key cursor  --> cluster id, losses, an item with the next slice or patch of a large value
 //! ```
 //! A cursor has a position in the change log of each partition. One that does not answer keeps its position, and makes
 //! the reply incomplete.
@@ -15,7 +17,9 @@ use futures::future::join_all;
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_commands::cluster::larder::changes::{DEFERRED, DUMP_ITEMS, LIST_CHANGES, Listing, MARK_CHANGES};
+use larder_commands::cluster::larder::changes::{
+    DEFERRED, DUMP_ITEMS, FETCH_ITEMS, LIST_CHANGES, Listing, MARK_CHANGES, READ_SLICE,
+};
 use larder_engine::CommandSpec;
 use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
@@ -36,7 +40,10 @@ const MARK_PERIOD_MOVING_NS: u64 = 10_000_000;
 /// The limits of a READ. Its first item may be of any size, and the first of each partition and database of this one.
 const READ_KEYS_MAX: usize = 16_384;
 const READ_BYTES: u64 = 4 << 20;
+/// The same for a FETCH. One partition may have to serialize all of it under its lock.
+const FETCH_BYTES: u64 = 1 << 20;
 const CURSOR_BYTES_MAX: usize = 1 << 20;
+const NO_DATABASE: &str = "ERR DB index is out of range";
 
 pub struct Changes {
     pub(crate) router: Arc<Router>,
@@ -55,7 +62,13 @@ impl Changes {
         } else if is("poll") && args.len() == 4 {
             self.poll(&args[3], out).await
         } else if is("read") && args.len() % 2 == 1 {
-            self.read(args.from(3), out).await
+            self.read(&DUMP_ITEMS, READ_BYTES, args.from(3), out).await
+        } else if (is("fetch") || is("slice")) && self.router.node.level() < READ_SLICE.level {
+            Err("ERR values are read in slices once the upgrade is finished")
+        } else if is("fetch") && args.len() % 2 == 1 {
+            self.read(&FETCH_ITEMS, FETCH_BYTES, args.from(3), out).await
+        } else if is("slice") && args.len() == 6 {
+            self.slice(args.from(3), out).await
         } else {
             Err("ERR syntax error")
         };
@@ -152,37 +165,61 @@ impl Changes {
         Ok(())
     }
 
-    async fn read(&self, pairs: Args<'_>, out: &mut ReplyBuffer) -> Result<(), &'static str> {
+    async fn read(
+        &self,
+        spec: &CommandSpec,
+        bytes_max: u64,
+        pairs: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), &'static str> {
         let (count, map) = (pairs.len() / 2, self.router.routes.key_map());
         if count > READ_KEYS_MAX {
             return Err("ERR at most 16384 keys can be read at once");
         }
         let mut groups = BTreeMap::<_, Vec<usize>>::new();
         for at in 0..count {
-            let database = std::str::from_utf8(&pairs[2 * at]).ok().and_then(|text| text.parse().ok());
-            let database = database.ok_or("ERR DB index is out of range")?;
+            let database = parse(&pairs[2 * at]).ok_or(NO_DATABASE)?;
             groups.entry((map.partition_of(&pairs[2 * at + 1]), database)).or_default().push(at);
         }
         let mut asked = Vec::new();
         for (&(id, database), places) in &groups {
-            let bytes = (READ_BYTES * places.len() as u64 / count as u64).to_le_bytes();
-            let first_bytes = if places[0] == 0 { u64::MAX } else { READ_BYTES }.to_le_bytes();
+            let bytes = (bytes_max * places.len() as u64 / count as u64).to_le_bytes();
+            let first_bytes = if places[0] == 0 { u64::MAX } else { bytes_max }.to_le_bytes();
             let options = CommandOptions { database: DatabaseNo(database), scope: map.scope(), ..Default::default() };
             asked.push(async move {
                 let mut words = vec![&bytes[..], &first_bytes];
                 places.iter().for_each(|at| words.push(&pairs[2 * at + 1]));
-                match self.ask(self.step(id, &DUMP_ITEMS, options, &words)).await {
+                match self.ask(self.step(id, spec, options, &words)).await {
                     // Only the error of a single key says which one cannot be read.
-                    reply if reply.starts_with(b"-ERR") => {
-                        self.ask(self.step(id, &DUMP_ITEMS, options, &words[..3])).await
-                    }
+                    reply if reply.starts_with(b"-ERR") => self.ask(self.step(id, spec, options, &words[..3])).await,
                     reply => reply,
                 }
             });
         }
-        let replies = join_all(asked).await;
+        self.answer(count, groups.values().zip(&join_all(asked).await), out);
+        Ok(())
+    }
+
+    async fn slice(&self, words: Args<'_>, out: &mut ReplyBuffer) -> Result<(), &'static str> {
+        let (database, key) = (DatabaseNo(parse(&words[0]).ok_or(NO_DATABASE)?), &words[1]);
+        let cursor: u64 = parse(&words[2]).ok_or("ERR invalid cursor")?;
+        let map = self.router.routes.key_map();
+        let options = CommandOptions { database, scope: map.scope(), ..Default::default() };
+        let reply =
+            self.ask(self.step(map.partition_of(key), &READ_SLICE, options, &[key, &cursor.to_le_bytes()])).await;
+        self.answer(1, std::iter::once((&vec![0], &reply)), out);
+        Ok(())
+    }
+
+    /// Puts the items in the partitions' replies at their places.
+    fn answer<'a>(
+        &self,
+        count: usize,
+        replies: impl Iterator<Item = (&'a Vec<usize>, &'a Bytes)>,
+        out: &mut ReplyBuffer,
+    ) {
         let (mut items, mut losses) = (vec![None; count], 0);
-        for (places, reply) in groups.values().zip(&replies) {
+        for (places, reply) in replies {
             if reply.starts_with(b"-ERR") {
                 items[places[0]] = Some(&reply[..]);
             } else if let Ok(elements) = scan::elements(reply) {
@@ -200,6 +237,9 @@ impl Changes {
                 None => out.integer(DEFERRED),
             }
         }
-        Ok(())
     }
+}
+
+fn parse<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
+    std::str::from_utf8(word).ok()?.parse().ok()
 }

@@ -268,6 +268,7 @@ impl Region {
             log.add_prefix(one, b"");
             log.add_prefix(other, b"");
         }
+        self.value_cursors = Default::default();
         let selected = self.database;
         for database in [other, one] {
             self.select(database);

@@ -103,20 +103,20 @@ impl Region {
             return Err(WrongKind);
         }
         self.save_pre_image(hash, at, Change::InPlace);
-        let mut pre_image = self.take_pre_image(key);
+        let mut readers = self.take_readers(hash, key);
         let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         let mut stored = self.items.take(at);
         let was_large = matches!(stored, StoredCollection::Large(_));
         let target = (self.database, hash, key);
         let recorder = self.undo.as_mut().map_or(Recorder::NONE, |log| log.before_edit(target, &stored, deadline));
-        let recorder = recorder.with(pre_image.as_deref_mut());
+        let recorder = recorder.with(readers.as_deref_mut());
         let mut edited = Edit { recorder, ..Edit::new(&mut stored, seed, &self.limits, now) };
         edited.limit_inverses();
         let result = catch_unwind(AssertUnwindSafe(|| (edit(&mut edited), injection::reach(Stage::Edit))));
         let is_changed = edited.changed;
-        if let Some(image) = pre_image {
-            self.put_pre_image(key, image, (result.is_err() || stored.all_fields_expired(now)).then_some(&stored));
+        if let Some(readers) = &mut readers {
+            self.put_readers(key, readers, (result.is_err() || stored.all_fields_expired(now)).then_some(&stored));
         }
         let result = match result {
             Ok((result, ())) => result,

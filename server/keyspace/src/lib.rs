@@ -240,6 +240,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 pub mod transactions;
+pub mod value_cursors;
 mod watch;
 pub use databases::DatabaseStats;
 pub use edits::HashedKey;

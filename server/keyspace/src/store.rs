@@ -16,6 +16,7 @@ use crate::storage::items::{Content, Items};
 use crate::storage::table::{Found, Table};
 use crate::transactions::change_times::ChangeTimes;
 use crate::transactions::undo::UndoLog;
+use crate::value_cursors::ValueCursors;
 use crate::watch::Watches;
 use crate::{
     Annotated, Deadline, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, StoredItem, ValueRef, Victim,
@@ -58,6 +59,7 @@ pub struct Region {
     pub(super) change_times: Option<Box<ChangeTimes>>,
     /// Set while a mirror reads it.
     pub(super) change_log: Option<Box<ChangeLog>>,
+    pub(super) value_cursors: ValueCursors,
     pub(super) lookups: Lookups,
     pub(super) leases: Box<Leases>,
     pub(super) feeds: Feeds,
@@ -83,6 +85,7 @@ impl Region {
             is_dry_run: false,
             change_times: None,
             change_log: None,
+            value_cursors: ValueCursors::default(),
             lookups: Lookups::default(),
             leases: Box::default(),
             feeds: Feeds::default(),
@@ -122,7 +125,8 @@ impl Region {
             .snapshot_reader
             .as_ref()
             .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes());
-        let readers = snapshot_reader + self.change_log.as_deref().map_or(0, ChangeLog::bytes);
+        let readers =
+            snapshot_reader + self.change_log.as_deref().map_or(0, ChangeLog::bytes) + self.value_cursors.bytes();
         size_of::<Self>() + self.items.bytes() + readers + self.others.bytes() + self.leases.bytes()
     }
 
@@ -357,6 +361,7 @@ impl Region {
         changes::note(self.database, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
         self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, b""));
+        self.value_cursors = ValueCursors::default();
         self.void_leases();
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
@@ -597,7 +602,7 @@ impl Region {
     /// # Panics
     /// If they do not.
     pub fn check_invariants(&mut self) {
-        let mut bytes = self.change_log.as_deref().map_or(0, ChangeLog::bytes);
+        let mut bytes = self.change_log.as_deref().map_or(0, ChangeLog::bytes) + self.value_cursors.bytes();
         // An empty selected database is recreated, with less memory, once another one has been selected. Trigger that
         // before measuring.
         self.each_database(|_| {});

@@ -5,7 +5,7 @@ use crate::tips;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::hash::HashRef;
 use larder_keyspace::collections::listpack::Text;
-use larder_keyspace::collections::stream::elements_of;
+use larder_keyspace::collections::stream::{StreamRef, elements_of};
 use larder_keyspace::{HashSeed, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use larder_rdb::Writer;
@@ -78,6 +78,13 @@ pub fn payload(value: ValueRef<'_>) -> Vec<u8> {
             writer
         }
     })
+}
+
+/// The payload of a stream without its entries: the counters and the consumer groups.
+pub fn outline(stream: StreamRef<'_>) -> Vec<u8> {
+    let mut writer = Writer::new(larder_rdb::TYPE_STREAM_2);
+    stream_payload::outline(stream).write(&mut writer, elements_of);
+    larder_rdb::seal(writer)
 }
 
 /// A keyed hash of a payload. Collisions cannot be constructed without the cluster's seed.

@@ -15,8 +15,14 @@ fn id((ms, sequence): rdb::Id) -> StreamId {
 
 /// The record that DUMP writes for a stream.
 pub(super) fn record(stream: StreamRef<'_>) -> rdb::Stream<'_> {
+    let blocks = stream.packed().map(|(id, bytes)| (pair(id), Cow::Borrowed(bytes))).collect();
+    rdb::Stream { blocks, ..outline(stream) }
+}
+
+/// The same without the entries.
+pub(super) fn outline(stream: StreamRef<'_>) -> rdb::Stream<'_> {
     rdb::Stream {
-        blocks: stream.packed().map(|(id, bytes)| (pair(id), Cow::Borrowed(bytes))).collect(),
+        blocks: Vec::new(),
         length: stream.len() as u64,
         last_id: pair(stream.last_id()),
         counters: Some(rdb::Counters {

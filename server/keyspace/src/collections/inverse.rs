@@ -3,9 +3,9 @@
 //! An inverse is physical: it restores the indexes of elements, the nodes of a list and the blocks of a stream, because
 //! random choices and approximate trims depend on them.
 
-use super::pre_image::PreImage;
 use super::small::SmallBytes;
 use super::{Edit, Large, StoredCollection, bloom, decoding, hash, json, large_ref, list, set, sorted_set, stream};
+use crate::value_cursors::Readers;
 use crate::{HashSeed, ValueRef};
 
 /// How many inverses a cleared list has room for at most.
@@ -60,8 +60,8 @@ impl Inverses {
     }
 
     /// Undoes the changes. A pre-image has saved their units already, but must learn how the nodes of a list move.
-    pub(crate) fn apply(&mut self, large: &mut Large, pre_image: Option<&mut PreImage>) {
-        let mut recorder = Recorder::NONE.with(pre_image);
+    pub(crate) fn apply(&mut self, large: &mut Large, readers: Option<&mut Readers>) {
+        let mut recorder = Recorder::NONE.with(readers);
         for inverse in self.list.drain(..).rev() {
             match (inverse, &mut *large) {
                 (Inverse::Hash(inverse), Large::Hash(hash)) => hash.undo(inverse),
@@ -91,37 +91,47 @@ impl Inverses {
     }
 }
 
-/// Where an edit records its inverses, and saves what a snapshot reader still needs, if it must.
+/// Where an edit records its inverses, and saves what readers still need, if it must.
 pub(crate) struct Recorder<'a> {
     inverses: Option<&'a mut Inverses>,
-    pub(super) pre_image: Option<&'a mut PreImage>,
+    pub(super) readers: Option<&'a mut Readers>,
 }
 
 impl<'a> Recorder<'a> {
-    pub(crate) const NONE: Self = Self { inverses: None, pre_image: None };
+    pub(crate) const NONE: Self = Self { inverses: None, readers: None };
 
     pub(crate) fn of(inverses: &'a mut Inverses) -> Self {
-        Self { inverses: inverses.copy.is_none().then_some(inverses), pre_image: None }
+        Self { inverses: inverses.copy.is_none().then_some(inverses), readers: None }
     }
 
     #[inline]
-    pub(crate) fn with(self, pre_image: Option<&'a mut PreImage>) -> Self {
-        Self { pre_image, ..self }
+    pub(crate) fn with(self, readers: Option<&'a mut Readers>) -> Self {
+        Self { readers, ..self }
     }
 
     /// Must be called before the elements or nodes at these indexes change, move or are removed.
     #[inline]
     pub(super) fn before_change(&mut self, value: ValueRef<'_>, indexes: impl IntoIterator<Item = usize>) {
-        if let Some(image) = &mut self.pre_image {
-            indexes.into_iter().for_each(|index| image.save_element(value, index));
+        if let Some(readers) = &mut self.readers {
+            for index in indexes {
+                readers.pre_images().for_each(|image| image.save_element(value, index));
+            }
         }
     }
 
-    /// See [`PreImage::splice`].
+    /// See [`PreImage::splice`](super::pre_image::PreImage::splice).
     #[inline]
     pub(super) fn splice(&mut self, at: usize, removed: usize, added: usize) {
-        if let Some(image) = &mut self.pre_image {
-            image.splice(at, removed, added);
+        if let Some(readers) = &mut self.readers {
+            readers.pre_images().for_each(|image| image.splice(at, removed, added));
+        }
+    }
+
+    /// See [`Readers::splice_elements`].
+    #[inline]
+    pub(super) fn splice_elements(&mut self, at: usize, removed: usize, added: usize) {
+        if let Some(readers) = &mut self.readers {
+            readers.splice_elements(at, removed, added);
         }
     }
 
@@ -155,8 +165,8 @@ impl<'a> Recorder<'a> {
 impl Edit<'_> {
     /// Saves a copy of the collection and ends the recording. Must be called before a change that has no inverse.
     pub(super) fn keep_copy(&mut self) {
-        if let (Some(image), StoredCollection::Large(large)) = (self.recorder.pre_image.take(), &*self.stored) {
-            image.detach(large_ref(large));
+        if let (Some(readers), StoredCollection::Large(large)) = (self.recorder.readers.take(), &*self.stored) {
+            readers.detach(large_ref(large));
         }
         if let (Some(inverses), StoredCollection::Large(large)) = (self.recorder.inverses.take(), &mut *self.stored) {
             inverses.copy = Some(large.replace_by_copy(self.seed));

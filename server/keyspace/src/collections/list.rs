@@ -405,6 +405,7 @@ impl<'a> ListMut<'a, '_> {
         }
         let limit = self.limit();
         let (list, recorder) = self.large();
+        recorder.splice_elements(if end == End::Left { 0 } else { list.length }, 0, 1);
         list.push(end, bytes, limit, recorder);
     }
 
@@ -424,6 +425,7 @@ impl<'a> ListMut<'a, '_> {
             }
             StoredCollection::Large(_) => {
                 let (list, recorder) = self.large();
+                recorder.splice_elements(if end == End::Left { 0 } else { last }, 1, 0);
                 list.pop(end, recorder);
             }
         }
@@ -433,6 +435,7 @@ impl<'a> ListMut<'a, '_> {
     pub fn set(&mut self, index: usize, bytes: &[u8]) {
         self.0.changed = true;
         let limit = self.limit();
+        self.0.recorder.splice_elements(index, 1, 1);
         self.rearrange(|list, recorder| list.set(index, bytes, limit, recorder));
     }
 
@@ -440,6 +443,7 @@ impl<'a> ListMut<'a, '_> {
     pub fn insert(&mut self, index: usize, bytes: &[u8]) {
         self.0.changed = true;
         let limit = self.limit();
+        self.0.recorder.splice_elements(index, 0, 1);
         self.rearrange(|list, recorder| list.insert(index, bytes, limit, recorder));
     }
 
@@ -447,6 +451,7 @@ impl<'a> ListMut<'a, '_> {
     pub fn remove(&mut self, index: usize, count: usize) {
         if count > 0 {
             self.0.changed = true;
+            self.0.recorder.splice_elements(index, count, 0);
             self.rearrange(|list, recorder| list.remove(index, count, recorder));
         }
     }
@@ -469,6 +474,7 @@ impl<'a> ListMut<'a, '_> {
         }
         found.sort_unstable();
         self.0.changed = true;
+        found.iter().rev().for_each(|index| self.0.recorder.splice_elements(*index, 1, 0));
         self.rearrange(|list, recorder| list.remove_all(&found, recorder));
         found.len()
     }

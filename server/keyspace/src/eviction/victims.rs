@@ -98,6 +98,12 @@ impl Keyspace {
         crate::may_have_blessings() && self.of(key).items.heap.protection.is_blessed(|| self.hash(key))
     }
 
+    /// Whether a key is blessed, or matches `maxmemory-protect`.
+    pub fn is_protected(&self, key: &[u8]) -> bool {
+        let protection = &self.of(key).items.heap.protection;
+        !protection.is_empty() && protection.covers(key, || self.hash(key))
+    }
+
     /// Sets or clears the blessing of the item at `key`, if there is one, and returns whether that has changed it. The
     /// caller records the notification.
     pub fn set_blessed(&mut self, key: &[u8], is_blessed: bool) -> bool {

@@ -6,11 +6,11 @@ pub mod part;
 pub mod reader;
 
 use crate::cache::Annotation;
-use crate::collections::pre_image::PreImage;
 use crate::collections::{StoredCollection, large_ref};
 use crate::storage::arena::{CHUNK_BYTES_MAX, Ref};
 use crate::storage::table::Found;
 use crate::store::Region;
+use crate::value_cursors::Readers;
 use crate::{Annotated, Deadline, Keyspace, compression};
 use digest_scan::{Cursor, DigestScan};
 use larder_base::ids::DatabaseNo;
@@ -75,8 +75,7 @@ impl Region {
         held
     }
 
-    /// Saves an item's pre-image to the open snapshot reader, if that still needs it. Must be called before the item
-    /// changes.
+    /// Saves an item's pre-image for the readers that still need it. Must be called before the item changes.
     #[inline]
     pub(crate) fn save_pre_image(&mut self, hash: u64, at: Ref, change: Change) {
         if let Some(snapshot_reader) = &mut self.snapshot_reader
@@ -84,21 +83,36 @@ impl Region {
         {
             snapshot_reader.before_change(hash, &self.items, at, change);
         }
-    }
-
-    /// The pre-image to which an edit of the collection at `key` must report. It has to be put back afterwards.
-    #[inline]
-    pub(crate) fn take_pre_image(&mut self, key: &[u8]) -> Option<Box<PreImage>> {
-        self.snapshot_reader.as_mut()?.take_pre_image(key)
-    }
-
-    /// Puts a pre-image back. `leaving` is its collection, if that may not stay in its item.
-    #[cold]
-    pub(crate) fn put_pre_image(&mut self, key: &[u8], mut image: Box<PreImage>, leaving: Option<&StoredCollection>) {
-        if let Some(StoredCollection::Large(large)) = leaving {
-            image.detach(large_ref(large));
+        if self.value_cursors.may_have(hash) {
+            self.save_for_cursors(hash, at, change);
         }
-        if let Some(snapshot_reader) = &mut self.snapshot_reader {
+    }
+
+    #[cold]
+    fn save_for_cursors(&mut self, hash: u64, at: Ref, change: Change) {
+        let (heap, mut buffer) = (&self.items.heap, Vec::new());
+        let value = heap.item(at).read(&mut buffer).value;
+        self.value_cursors.before_change((self.database, hash, heap.key(at)), value, change);
+    }
+
+    /// The readers to which an edit of the collection at `key` must report. They have to be put back afterwards.
+    #[inline]
+    pub(crate) fn take_readers(&mut self, hash: u64, key: &[u8]) -> Option<Box<Readers>> {
+        let of_snapshot = self.snapshot_reader.as_mut().and_then(|reader| reader.take_pre_image(key));
+        if of_snapshot.is_none() && !self.value_cursors.may_have(hash) {
+            return None;
+        }
+        Some(self.value_cursors.lend((self.database, hash, key), of_snapshot))
+    }
+
+    /// Puts readers back. `leaving` is their collection, if that may not stay in its item.
+    #[cold]
+    pub(crate) fn put_readers(&mut self, key: &[u8], readers: &mut Readers, leaving: Option<&StoredCollection>) {
+        if let Some(StoredCollection::Large(large)) = leaving {
+            readers.detach(large_ref(large));
+        }
+        self.value_cursors.take_back(readers);
+        if let Some((snapshot_reader, image)) = self.snapshot_reader.as_mut().zip(readers.of_snapshot.take()) {
             snapshot_reader.put_pre_image(key, image);
         }
     }

@@ -184,6 +184,7 @@ impl Keyspace {
             region.undo = Some(region.spare_undo.take().unwrap_or_default());
             region.leases.savepoint();
             region.change_log.iter_mut().for_each(|log| log.savepoint());
+            region.value_cursors.savepoint();
         }
     }
 

@@ -317,6 +317,7 @@ impl Region {
     pub(super) fn rollback(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
         self.leases.rollback();
+        self.value_cursors.rollback();
         match &mut self.change_log {
             // A collection whose edit has panicked stays absent.
             Some(changes) if log.panic_mark != 0 => changes.lose_track(),
@@ -384,9 +385,9 @@ impl Region {
         if !record.inverses.is_empty() {
             let mut stored = self.items.take(at);
             let StoredCollection::Large(large) = &mut stored else { unreachable!("only large ones have inverses") };
-            let mut pre_image = self.take_pre_image(key);
-            record.inverses.apply(large, pre_image.as_deref_mut());
-            pre_image.into_iter().for_each(|image| self.put_pre_image(key, image, None));
+            let mut readers = self.take_readers(hash, key);
+            record.inverses.apply(large, readers.as_deref_mut());
+            readers.into_iter().for_each(|mut readers| self.put_readers(key, &mut readers, None));
             self.items.give_back(at, stored);
             self.items.end_edit(at, None);
         }

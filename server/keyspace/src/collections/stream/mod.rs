@@ -293,6 +293,7 @@ impl<'a> StreamMut<'a, '_> {
         let (mut deleted, mut first) = (0, false);
         for id in ids {
             if stream.delete(*id, recorder) {
+                recorder.readers.iter_mut().for_each(|readers| readers.delete_entry(*id, stream.first_id));
                 first |= *id == stream.first_id;
                 stream.max_deleted_id = stream.max_deleted_id.max(*id);
                 deleted += 1;
@@ -315,7 +316,8 @@ impl<'a> StreamMut<'a, '_> {
 
     /// Applies XSETID.
     pub fn set_ids(&mut self, last_id: StreamId, entries_added: Option<u64>, max_deleted_id: Option<StreamId>) {
-        let (stream, _) = self.large();
+        let (stream, recorder) = self.large();
+        recorder.readers.iter_mut().for_each(|readers| readers.lose_trails());
         stream.last_id = last_id;
         stream.entries_added = entries_added.unwrap_or(stream.entries_added);
         stream.max_deleted_id = max_deleted_id.unwrap_or(stream.max_deleted_id);

@@ -61,8 +61,8 @@ impl LargeStream {
     }
 
     fn before_change(&self, block: &Block, recorder: &mut Recorder<'_>) {
-        if let Some(image) = &mut recorder.pre_image {
-            image.save_block(ValueRef::Stream(StreamRef(self)), block.id());
+        if let Some(readers) = &mut recorder.readers {
+            readers.pre_images().for_each(|image| image.save_block(ValueRef::Stream(StreamRef(self)), block.id()));
         }
     }
 

@@ -23,6 +23,7 @@ impl Maintenance {
         for (partition, mut state) in replicas.filter_map(|partition| Some((partition, partition.enter()?))) {
             state.keyspace.expire_shared_values(now);
             larder_keyspace::change_log::close_unused(&mut state.keyspace, now_ns);
+            larder_keyspace::value_cursors::close_unused(&mut state.keyspace, now_ns);
             pending.extend(state.keyspace.has_pending_invalidations().then_some(partition));
         }
         let (count, mut found) = (ITEMS.checked_div(pending.len())?, 0);
