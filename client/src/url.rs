@@ -9,7 +9,8 @@ const USUAL_PORT: u16 = 6379;
 const NO_URL: &str = "neither redis://HOST:PORT nor rediss://HOST:PORT";
 
 /// A parsed `redis://user:password@host:port/database`, or `rediss://` for TLS. Only the host is required. Special
-/// characters may be percent-encoded, as in `%40`.
+/// characters may be percent-encoded, as in `%40`. `valkey://` and `valkeys://` mean the same. A query may give `db`,
+/// `username`, `password` and `ssl`; the parameters of other clients are ignored.
 ///
 /// ```
 /// # fn example() -> Result<(), larder_client::Error> {
@@ -111,9 +112,16 @@ fn split(list: &str) -> Vec<String> {
 }
 
 fn read(url: &str) -> Result<Url, &'static str> {
-    let secure = url.strip_prefix("rediss://");
-    let rest = secure.or_else(|| url.strip_prefix("redis://")).ok_or(NO_URL)?;
-    let (access, host) = rest.rsplit_once('@').map_or((None, rest), |(access, host)| (Some(access), host));
+    let (scheme, rest) = url.trim().split_once("://").ok_or(NO_URL)?;
+    let is_secure = match scheme.to_ascii_lowercase().as_str() {
+        "redis" | "valkey" => false,
+        "rediss" | "valkeys" => true,
+        _ => return Err(NO_URL),
+    };
+    // A password may have a ? before the host, or an @ in the query.
+    let password_at = rest.find("?password=").or_else(|| rest.find("&password=")).unwrap_or(rest.len());
+    let (access, host) = rest[..password_at].rfind('@').map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
+    let (host, query) = host.split_once('?').unwrap_or((host, ""));
     let (host, database) = host.split_once('/').unwrap_or((host, ""));
     let database = match database {
         "" => None,
@@ -130,7 +138,17 @@ fn read(url: &str) -> Result<Url, &'static str> {
     if address.host.is_empty() {
         return Err(NO_URL);
     }
-    Ok(Url { address, options, database, is_secure: secure.is_some() })
+    let mut url = Url { address, options, database, is_secure };
+    for (name, value) in query.split('&').filter_map(|parameter| parameter.split_once('=')) {
+        match name.to_ascii_lowercase().as_str() {
+            "db" | "database" => url.database = Some(value.parse().map_err(|_| "the database is not a number")?),
+            "user" | "username" => url.options.user = Some(decoded(value)),
+            "password" => url.options.password = Some(decoded(value)),
+            "ssl" | "tls" => url.is_secure |= !["false", "0", "no"].iter().any(|no| value.eq_ignore_ascii_case(no)),
+            _ => {}
+        }
+    }
+    Ok(url)
 }
 
 /// Decodes percent-encoding.
@@ -167,6 +185,9 @@ mod tests {
             ("redis://me:a:b@[::1]:1", Some(("[::1]:1", Some("me"), Some("a:b")))),
             ("rediss://db", Some(("db:6379", None, None))),
             ("redis://100%@db", Some(("db:6379", None, Some("100%")))),
+            ("Valkey://db/0?protocol=3", Some(("db:6379", None, None))),
+            ("redis://:a?b@db:1?socket_timeout=5", Some(("db:1", None, Some("a?b")))),
+            ("redis://db?username=me&password=p@ss", Some(("db:6379", Some("me"), Some("p@ss")))),
             ("redis://", None),
             ("dump.rdb", None),
         ] {
@@ -175,6 +196,13 @@ mod tests {
             let found = found.as_ref().map(|(at, user, password)| (at.as_str(), user.as_deref(), password.as_deref()));
             assert_eq!(found, expected, "{url}");
         }
+    }
+
+    #[test]
+    fn a_query_can_only_add_tls() {
+        let secure = ["valkeys://db", "redis://db?ssl=True", "rediss://db?ssl=false", "redis://db?ssl=false&db=2"];
+        let found = secure.map(|url| url.parse::<Url>().map(|url| (url.is_secure, url.database)).unwrap());
+        assert_eq!(found, [(true, None), (true, None), (true, None), (false, Some(2))]);
     }
 
     #[test]
