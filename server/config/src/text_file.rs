@@ -16,9 +16,25 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     decode_text(&bytes).map_err(|reason| io::Error::new(ErrorKind::InvalidData, reason))
 }
 
-/// Like [`read_text`], for a file of lines. If carriage returns alone end them, a first comment would hide all others.
+/// Like [`read_text`], for a file of lines. Comments may also be in Latin-1.
 pub fn read_lines(path: &Path) -> io::Result<String> {
-    read_text(path).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
+    let bytes = std::fs::read(path).map_err(|error| explain(path, error))?;
+    decode_lines(&bytes).map_err(|reason| io::Error::new(ErrorKind::InvalidData, reason))
+}
+
+fn decode_lines(bytes: &[u8]) -> Result<String, String> {
+    if is_utf_16(bytes) {
+        return Ok(decode_text(bytes)?);
+    }
+    // If carriage returns alone end the lines, a first comment would hide all others.
+    let end = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
+    let lines = bytes.strip_prefix(UTF_8_MARK).unwrap_or(bytes).split(|byte| *byte == end).zip(1..);
+    let decoded = lines.map(|(line, number)| match std::str::from_utf8(line) {
+        Ok(line) => Ok(line.to_owned()),
+        Err(_) if line.trim_ascii_start().starts_with(b"#") => Ok(line.iter().map(|byte| char::from(*byte)).collect()),
+        Err(_) => Err(format!("it is not UTF-8 text: see line {number}")),
+    });
+    Ok(decoded.collect::<Result<Vec<String>, _>>()?.join("\n"))
 }
 
 /// An addition to a syntax error in `text`, if that has a space which only looks like one.
@@ -103,6 +119,12 @@ mod tests {
             }
         }
         assert_eq!(decode(b"schl\xfcssel"), Err("it is not UTF-8 text"));
+    }
+
+    #[test]
+    fn only_comments_may_be_in_latin_1() {
+        assert_eq!(decode_lines(b" # gr\xf6\xdfer\rport 1\r").unwrap(), " # gr\u{f6}\u{df}er\nport 1\n");
+        assert!(decode_lines(b"# a\r\nrequirepass schl\xfcssel\r\n").unwrap_err().ends_with("line 2"));
     }
 
     #[test]
