@@ -162,6 +162,12 @@ impl<'a> Stream<'a> {
     /// Writes the value that follows the type byte [`TYPE_STREAM_2`](super::TYPE_STREAM_2): with counters, without the
     /// times when consumers were last active. `elements` returns the number of elements in a listpack.
     pub fn write(&self, writer: &mut Writer, elements: impl Fn(&[u8]) -> usize) {
+        self.write_as(TYPE_STREAM_2, writer, elements);
+    }
+
+    /// The same for that type, or for [`TYPE_STREAM`](super::TYPE_STREAM), which has no counters.
+    pub fn write_as(&self, type_byte: u8, writer: &mut Writer, elements: impl Fn(&[u8]) -> usize) {
+        let with_counters = type_byte != TYPE_STREAM;
         writer.length(self.blocks.len() as u64);
         for (id, entries) in &self.blocks {
             writer.string(&key_of(*id));
@@ -179,15 +185,19 @@ impl<'a> Stream<'a> {
         };
         writer.length(self.length);
         write_id(writer, self.last_id);
-        let counters = self.counters.unwrap_or_default();
-        write_id(writer, counters.first_id);
-        write_id(writer, counters.max_deleted_id);
-        writer.length(counters.entries_added);
+        if with_counters {
+            let counters = self.counters.unwrap_or_default();
+            write_id(writer, counters.first_id);
+            write_id(writer, counters.max_deleted_id);
+            writer.length(counters.entries_added);
+        }
         writer.length(self.groups.len() as u64);
         for group in &self.groups {
             writer.string(&group.name);
             write_id(writer, group.last_id);
-            writer.length(group.entries_read.cast_unsigned());
+            if with_counters {
+                writer.length(group.entries_read.cast_unsigned());
+            }
             writer.length(group.pending.len() as u64);
             for (id, delivered_ms, deliveries) in &group.pending {
                 writer.raw(&key_of(*id));
