@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use cluster_tests::process::{Client, Cluster, RedisServer, Value, leave_out, wait_until};
 use larder_client::Options;
+use larder_tools::endpoint::{Cursor, Endpoint};
 use larder_tools::import::{Origin, Server};
-use larder_tools::mirror::endpoint::{Cursor, Endpoint};
 use larder_tools::mirror::model::{
     Error, Identity, Item, Key, LEASE_KEY, MARKER_KEY, Read, Scope, Sink, Store, Written,
 };

@@ -54,7 +54,7 @@ impl SyncSender {
             node.clients.access.add_own_password(&password);
             let sent = runtime.block_on(async {
                 tokio::select! {
-                    made = make(server, &path, databases, &keys) => made?,
+                    made = make(server, &path, &keys) => made?,
                     () = send_keepalives(&client) => return Err("the client has gone".to_owned()),
                 }
                 send(&client, &path).await.map_err(|error| error.to_string())
@@ -71,7 +71,7 @@ impl SyncSender {
     }
 }
 
-async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> Result<(), String> {
+async fn make(server: Server, path: &Path, keys: &SentKeys) -> Result<(), String> {
     let mut client = ClusterClient::connect(&server).await.map_err(|error| error.to_string())?;
     let mut file = FileWriter::create(path, TargetServer::Redis).map_err(|error| error.to_string())?;
     dump_libraries(&mut client, &mut file).await.map_err(|error| error.reason)?;
@@ -84,7 +84,7 @@ async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> R
             SentKeys::All | SentKeys::None => true,
         };
         let warn = |warning| tracing::warn!("SYNC: {warning}");
-        let sizes = client.sizes(databases).await.map_err(|error| error.reason)?;
+        let sizes = client.sizes().await.map_err(|error| error.reason)?;
         dump_keys(&mut client, &mut file, sizes, wanted, |_, _| {}, warn).await.map_err(|error| error.reason)?;
     }
     file.finish().map_err(|error| error.to_string())

@@ -180,7 +180,7 @@ fn export() -> Command {
     operator("export")
         .about("Write all data to an RDB file, or copy it to a running Redis, Valkey or Larder")
         .arg(Arg::new("FILE").value_name("FILE|URL").required(true).help(
-            "The file to write, which is replaced at the end, or redis://[[USER]:PASSWORD@]HOST[:PORT]; rediss:// for \
+            "The file to write, which is replaced at the end; - for standard output; or redis://[[USER]:PASSWORD@]HOST[:PORT]; rediss:// for \
              TLS. The password may also be in LARDER_URL_PASSWORD",
         ))
         .arg(flag("follow", "Keep the server current. Ctrl-C copies the rest and compares; SIGTERM only stops"))

@@ -4,6 +4,7 @@
 
 pub mod backup;
 pub mod cli;
+pub mod endpoint;
 pub mod import;
 pub mod indexes;
 pub mod mirror;
@@ -80,6 +81,11 @@ pub fn misconfigured(reason: impl Display) -> ExitError {
 /// A server that cannot be reached.
 pub fn unreachable(reason: impl Display) -> ExitError {
     Failure::Unreachable.because(reason)
+}
+
+/// Writes to standard error. Unlike `eprintln`, it does not panic once the terminal has gone.
+pub fn report_warning(text: String) {
+    let _ = writeln!(std::io::stderr(), "{}", printable_lines(&text));
 }
 
 /// Writes to standard output; a reader that has gone away is no error.

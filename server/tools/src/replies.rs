@@ -3,7 +3,11 @@
 use crate::{ExitError, failed, unreachable};
 use bytes::Bytes;
 use larder_client::Value;
+use std::time::{Duration, Instant};
 
+/// How long a server may be unavailable, and the pause between attempts.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The COUNT of SCAN.
 pub const SCAN_COUNT: &[u8] = b"250";
 
@@ -35,6 +39,17 @@ impl From<Error> for ExitError {
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
+
+/// Repeats a call while its errors are transient, for a limited time.
+pub async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let begun = Instant::now();
+    loop {
+        match call().await {
+            Err(Error::Transient(_)) if begun.elapsed() < RETRY_TIMEOUT => tokio::time::sleep(RETRY_PAUSE).await,
+            result => return result,
+        }
+    }
+}
 
 /// Builds a command from strings of any type, which it copies.
 macro_rules! command {

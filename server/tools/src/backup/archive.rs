@@ -2,6 +2,7 @@
 
 use super::checkpoint;
 use super::manifest::Manifest;
+use crate::import::markers::is_mirror_key;
 use crate::indexes::{Fidelity, Index};
 use crate::{ExitError, failed};
 use larder_base::ids::PartitionId;
@@ -163,10 +164,12 @@ fn open(path: &Path) -> Result<(ArchiveFile, Manifest), String> {
 
 impl ArchiveFile {
     fn entries(&self) -> ArchiveRecords<'_> {
-        match self {
+        let all = match self {
             Self::Backup(file) => backup_entries(file).unwrap_or_else(|reason| Box::new(std::iter::once(Err(reason)))),
             Self::Checkpoint(file) => checkpoint::entries(file),
-        }
+        };
+        // With the keys of a standby's mirror, the restored cluster would count as its target.
+        Box::new(all.filter(|entry| !matches!(entry, Ok(ArchiveRecord::ArchivedKey(key)) if is_mirror_key(&key.name))))
     }
 }
 

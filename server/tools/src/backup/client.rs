@@ -1,12 +1,14 @@
-//! A cluster connection that survives failovers and the loss of its initial node.
+//! An endpoint for backups: it repeats commands through failovers, and the loss of its initial node.
 
+use crate::endpoint::{Endpoint, info};
 use crate::import::Server;
 use crate::indexes::Channel;
-use crate::replies::{self, Command, Reply, is_transient};
-use crate::{ExitError, Failure, failed, unreachable};
+use crate::replies::{self, Command, Error, Reply, is_transient};
+use crate::{ExitError, failed, unreachable};
+use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
-use larder_client::{Connection, Error, Value};
+use larder_client::Value;
 use larder_commands::cluster::larder::Status;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,44 +21,72 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All commands sent through it must be idempotent.
 pub struct ClusterClient {
-    connection: Connection,
-    database: u64,
+    endpoint: Endpoint,
+    database: u16,
     /// The members by their ids. The client reconnects only if there are several: a single node that comes back may
     /// have other data.
     members: Vec<(String, Server)>,
-    next_member: usize,
     /// The cluster-wide settings that were given, if the cluster keeps them all.
     settings: Option<BTreeMap<String, String>>,
 }
 
 impl ClusterClient {
     /// Connects to one node, and stays with it.
-    pub async fn connect(server: &Server) -> Result<Self, Error> {
-        Ok(Self { connection: open(server).await?, database: 0, members: Vec::new(), next_member: 0, settings: None })
+    pub async fn connect(server: &Server) -> Result<Self, ExitError> {
+        Ok(Self { endpoint: Endpoint::direct(server.clone()).await?, database: 0, members: Vec::new(), settings: None })
     }
 
     /// Connects to the node that has reported `status`, and fails over to another member if that node is lost.
     pub async fn connect_to_cluster(server: &Server, status: &Status) -> Result<Self, ExitError> {
-        let mut client = Self::connect(server).await.map_err(unreachable)?;
+        let mut client = Self::connect(server).await?;
         for node in status.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left")) {
             let address = if node.id == status.me { Ok(server.address.clone()) } else { node.client.parse() };
-            client.members.extend(address.map(|address| (node.id.clone(), Server { address, ..server.clone() })));
+            client.members.extend(address.map(|address| (node.id.clone(), server.at(address))));
         }
+        client.endpoint.set_members(client.members.iter().map(|(id, at)| (at.address.clone(), id.clone())).collect());
         client.settings = (status.level >= FeatureLevel::CLUSTER_SETTINGS.0).then(|| status.settings.values.clone());
         // On the cluster port, a node serves only the keys that it leads.
-        let is_cluster_port = match client.try_call(&[b"CONFIG", b"GET", b"cluster-enabled"]).await? {
-            Ok(reply) => reply.get("cluster-enabled").and_then(Value::as_str) == Some("yes"),
-            Err(_) => client
-                .call(&[b"INFO", b"cluster"])
-                .await?
-                .as_str()
-                .is_some_and(|info| info.contains("cluster_enabled:1")),
-        };
-        if is_cluster_port {
+        let setting = client.try_call(&[b"CONFIG", b"GET", b"cluster-enabled"]).await?.unwrap_or(Value::Null);
+        if client.endpoint.instance().is_cluster()
+            || setting.get("cluster-enabled").and_then(Value::as_str) == Some("yes")
+        {
             let me = status.nodes.iter().find(|node| node.id == status.me).map_or("", |node| &node.client);
             return Err(failed(format!("{} is a cluster port. Give the client port: --node {me}", server.address)));
         }
         Ok(client)
+    }
+
+    /// Repeats a call while it fails for a transient reason.
+    async fn insist<T>(&mut self, call: impl AsyncFn(&mut Endpoint) -> replies::Result<T>) -> Result<T, ExitError> {
+        let (begun, mut failure) = (Instant::now(), None);
+        loop {
+            let sessions = self.endpoint.sessions;
+            let reason = match self.endpoint.open().await {
+                Ok(()) if sessions != self.endpoint.sessions && !self.is_at_member() => None,
+                Ok(()) => match call(&mut self.endpoint).await {
+                    Err(Error::Transient(reason)) => Some(reason),
+                    result => return Ok(result?),
+                },
+                Err(_) => None,
+            };
+            let is_lost = reason.is_none() && self.members.len() < 2;
+            failure = reason.or(failure);
+            if is_lost || begun.elapsed() > RETRY_TIMEOUT {
+                let reason = failure.unwrap_or_else(|| format!("the connection to {} is lost", self.endpoint));
+                return Err(unreachable(format!("the cluster does not answer: {reason}")));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Closes a new session unless it may be used. The address may now belong to a node of another cluster.
+    fn is_at_member(&mut self) -> bool {
+        let is_member =
+            self.members.len() > 1 && self.members.iter().any(|it| it.0 == self.endpoint.instance().node_id);
+        if !is_member {
+            self.endpoint.close();
+        }
+        is_member
     }
 
     /// Sends the commands, and sends all of them again while one fails for a transient reason.
@@ -64,47 +94,19 @@ impl ClusterClient {
         &mut self,
         commands: &[C],
     ) -> Result<Vec<Reply>, ExitError> {
-        let begun = Instant::now();
-        loop {
-            let replies = self.connection.pipeline(commands).await.into_iter().map(|reply| match reply {
-                Ok(value) => Ok(Ok(value)),
-                Err(Error::Reply(text)) if !is_transient(&text) => Ok(Err(text)),
-                Err(Error::Invalid(text)) => Ok(Err(text)),
-                Err(error) => Err(error),
-            });
-            let error = match replies.collect() {
-                Ok(replies) => return Ok(replies),
-                Err(error) => error,
-            };
-            loop {
-                if begun.elapsed() > RETRY_TIMEOUT || self.connection.has_failed() && self.members.len() < 2 {
-                    return Err(unreachable(format!("the cluster does not answer: {error}")));
-                }
-                tokio::time::sleep(RETRY_PAUSE).await;
-                if !self.connection.has_failed() || self.reconnect().await.is_some() {
-                    break;
-                }
-            }
-        }
+        let copy = |command: &C| command.as_ref().iter().map(|word| Bytes::copy_from_slice(word.as_ref())).collect();
+        self.send_to(self.database, commands.iter().map(copy).collect()).await
     }
 
-    /// Tries the next member.
-    async fn reconnect(&mut self) -> Option<()> {
-        self.next_member += 1;
-        let (id, server) = self.members.get(self.next_member.checked_rem(self.members.len())?)?;
-        let mut connection = open(server).await.ok()?;
-        // The address may now belong to a node of another cluster, or resolve differently on this machine.
-        let is_member = match connection.call(&[b"CLUSTER", b"MYID"]).await {
-            Ok(found) => found.as_str() == Some(id),
-            // Under `cluster-discovery no`, only INFO has the id.
-            Err(_) => connection.call(&[b"INFO", b"server"]).await.ok()?.as_str()?.contains(&format!("node_id:{id}")),
-        };
-        if !is_member {
-            return None;
-        }
-        connection.call(&[b"SELECT", self.database.to_string().as_bytes()]).await.ok()?;
-        self.connection = connection;
-        Some(())
+    async fn send_to(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>, ExitError> {
+        self.insist(async |endpoint| {
+            let replies = endpoint.send_to(database, commands.clone()).await?;
+            match replies.iter().filter_map(|reply| reply.as_ref().err()).find(|error| is_transient(error)) {
+                Some(error) => Err(Error::Transient(error.clone())),
+                None => Ok(replies),
+            }
+        })
+        .await
     }
 
     pub(super) async fn try_call(&mut self, command: &[&[u8]]) -> Result<Reply, ExitError> {
@@ -116,12 +118,9 @@ impl ClusterClient {
         self.try_call(command).await?.map_err(|reason| failed(format!("{}: {reason}", command[0].escape_ascii())))
     }
 
-    pub(super) async fn select(&mut self, database: u64) -> Result<(), ExitError> {
-        if database != self.database {
-            self.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
-            self.database = database;
-        }
-        Ok(())
+    /// Chooses the database of the next commands.
+    pub(super) fn select(&mut self, database: u64) {
+        self.database = database.try_into().unwrap_or(u16::MAX);
     }
 
     /// The value of a cluster-wide setting. Empty if the node does not know it.
@@ -144,16 +143,10 @@ impl ClusterClient {
         self.setting(name).await?.parse().map_err(|_| failed(format!("the node does not report its setting {name}")))
     }
 
-    /// The non-empty databases among the first `databases`, with their key counts. INFO would omit partitions whose
-    /// leaders are slow to answer.
-    pub async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, ExitError> {
-        let mut sizes = Vec::new();
-        for database in 0..databases {
-            self.select(database).await?;
-            let keys = self.call(&[b"DBSIZE"]).await?.as_i64().ok_or_else(|| failed("DBSIZE: no number"))?;
-            sizes.extend((keys > 0).then_some((database, keys.unsigned_abs())));
-        }
-        Ok(sizes)
+    /// The databases that have keys, with their key counts.
+    pub async fn sizes(&mut self) -> Result<Vec<(u64, u64)>, ExitError> {
+        let databases = self.insist(async |endpoint| endpoint.databases().await).await?;
+        Ok(databases.iter().map(|database| (database.number.into(), database.keys)).collect())
     }
 
     /// The cluster's clock in Unix milliseconds, by which keys expire.
@@ -167,8 +160,7 @@ impl ClusterClient {
     /// How many keys each member that answers has evicted, by its id.
     pub async fn evictions(&self) -> BTreeMap<String, u64> {
         let ask = async |server: &Server| {
-            let info = server.connect().await.ok()?.call(&[b"INFO", b"stats"]).await.ok()?;
-            info.as_str()?.lines().find_map(|line| line.strip_prefix("evicted_keys:")?.trim().parse::<u64>().ok())
+            info::field(&info::section(&mut server.connect().await.ok()?, "stats").await.ok()?, "evicted_keys")
         };
         let asked = self.members.iter().map(async |(id, server)| {
             Some((id.clone(), tokio::time::timeout(STATS_TIMEOUT, ask(server)).await.ok()??))
@@ -183,19 +175,6 @@ impl Channel for ClusterClient {
     }
 
     async fn send(&mut self, database: u16, commands: Vec<Command>) -> replies::Result<Vec<Reply>> {
-        let replies = match self.select(database.into()).await {
-            Ok(()) => self.pipeline(&commands).await,
-            Err(ExitError { failure: Failure::Failed, reason }) => Ok(vec![Err(reason); commands.len()]),
-            Err(lost) => Err(lost),
-        };
-        replies.map_err(|error| replies::Error::Transient(error.reason))
+        self.send_to(database, commands).await.map_err(|error| Error::Transient(error.reason))
     }
-}
-
-async fn open(server: &Server) -> Result<Connection, Error> {
-    let mut connection = server.connect().await?;
-    // Reading all keys must not change their LRU order. The user may lack the permission for this, so errors are
-    // ignored.
-    let _ = connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"]).await;
-    Ok(connection)
 }

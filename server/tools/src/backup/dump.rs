@@ -6,6 +6,7 @@
 
 use super::client::ClusterClient;
 use super::snapshot::dump_snapshot;
+use crate::import::with_true_times;
 use crate::replies::{Reply, SCAN_COUNT, scan_page};
 use crate::{ExitError, failed};
 use bytes::Bytes;
@@ -64,7 +65,7 @@ pub async fn dump_keys(
     }
     let mut written = 0;
     for (database, _) in sizes {
-        client.select(database).await?;
+        client.select(database);
         file.database(database).map_err(unwritten)?;
         let (mut cursor, mut previous) = (Bytes::from_static(b"0"), HashSet::new());
         loop {
@@ -135,7 +136,7 @@ async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[B
         }
         match (payload.as_bytes(), expiry.as_i64()) {
             (Some(payload), Some(expiry @ -1..)) => {
-                file.item(key, u64::try_from(expiry).ok(), payload).map_err(unwritten)?;
+                write_item(file, key, u64::try_from(expiry).ok(), payload)?;
                 written += 1;
             }
             // It was deleted or has expired since the scan.
@@ -160,6 +161,17 @@ fn value_of(key: &[u8], reply: Option<Reply>) -> Result<Value, ExitError> {
 
 fn unread(key: &[u8], reason: &str) -> ExitError {
     failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
+}
+
+/// Whoever loads the file would not release TTLs that an import has on hold.
+pub(super) fn write_item(
+    file: &mut FileWriter,
+    key: &[u8],
+    expiry_ms: Option<u64>,
+    payload: &[u8],
+) -> Result<(), ExitError> {
+    let (expiry_ms, payload) = with_true_times(expiry_ms, payload);
+    file.item(key, expiry_ms, &payload).map_err(unwritten)
 }
 
 pub(super) fn unwritten(error: std::io::Error) -> ExitError {

@@ -41,7 +41,7 @@ pub async fn load(client: &mut ClusterClient, archive: &Archive, progress: impl 
     loop {
         let mut batch = next_batch(&mut keys)?;
         let Some(first) = batch.first() else { return Ok(expired) };
-        client.select(first.database).await?;
+        client.select(first.database);
         let count = batch.len();
         batch.retain(|key| key.expiry_ms.is_none_or(|expiry_ms| expiry_ms > now_ms));
         let numbers = |key: &ArchivedKey| [key.expiry_ms.unwrap_or(0).to_string(), key.flags.to_string()];
@@ -74,7 +74,7 @@ pub async fn count_missing(
     loop {
         let batch = next_batch(&mut keys)?;
         let Some(first) = batch.first() else { return Ok(missing) };
-        client.select(first.database).await?;
+        client.select(first.database);
         let commands: Vec<[&[u8]; 2]> = batch.iter().map(|key| [&b"EXISTS"[..], &key.name]).collect();
         let mut absent = Vec::new();
         for (key, reply) in batch.iter().zip(client.pipeline(&commands).await?) {

@@ -73,7 +73,9 @@ impl Manifest {
         }
         let Indexes { all: indexes, unlisted, .. } = indexes::list(client).await?;
         match unlisted {
-            Some(reason) if status.indexes.is_empty() => eprintln!("any search indexes are left out: {reason}"),
+            Some(reason) if status.indexes.is_empty() => {
+                crate::report_warning(format!("any search indexes are left out: {reason}"))
+            }
             Some(reason) => return Err(failed(format!("the search indexes cannot be read: {reason}"))),
             None => {}
         }

@@ -30,7 +30,7 @@ pub async fn check_target(client: &mut ClusterClient, archive: &Archive, existin
     }
     check_permissions(client, archive, existing).await?;
     if existing == Existing::Refuse {
-        let keys: u64 = client.sizes(databases).await?.iter().map(|(_, keys)| keys).sum();
+        let keys: u64 = client.sizes().await?.iter().map(|(_, keys)| keys).sum();
         let libraries = dump::libraries(client).await?.len();
         if keys > 0 || libraries > 0 {
             return Err(failed(format!(

@@ -2,7 +2,7 @@
 
 use super::checkpoint::keys;
 use super::client::ClusterClient;
-use super::dump::unwritten;
+use super::dump::{unwritten, write_item};
 use crate::{ExitError, failed};
 use bytes::Bytes;
 use larder_base::clock;
@@ -116,7 +116,7 @@ async fn read(
             }
             file.flags(key.flags).map_err(unwritten)?;
             file.blessing(key.is_blessed).map_err(unwritten)?;
-            file.item(&key.name, key.expiry_ms, &key.payload).map_err(unwritten)?;
+            write_item(file, &key.name, key.expiry_ms, &key.payload)?;
             written += 1;
         }
         progress(written);

@@ -38,6 +38,8 @@ pub struct Directory {
     pub primary: Arc<Primary>,
     /// The nodes of a cluster, with their ids.
     pub members: Mutex<Vec<(Address, String)>>,
+    /// Whether other primaries and nodes are looked for, and watched.
+    pub discovers: bool,
 }
 
 impl Directory {
@@ -86,6 +88,7 @@ impl Directory {
     pub async fn session(self: &Arc<Self>, link: Link) -> Result<Session> {
         let (found, mut watcher) = (&link.instance, JoinSet::new());
         match (found.is_larder(), found.is_cluster()) {
+            _ if !self.discovers => {}
             (true, true) => {
                 let address = &self.given.address;
                 return Err(Error::Fatal(format!("{address} is a cluster port of Larder. Give the client port")));
@@ -99,7 +102,7 @@ impl Directory {
 
     async fn shards(&self, mut link: Link) -> Result<Session> {
         let asked = link.instance.server.address.clone();
-        let slots = link.exchange(vec![command!["CLUSTER", "SLOTS"]], SENTINEL_PERIOD).await?.remove(0);
+        let slots = link.exchange(vec![command!["CLUSTER", "SLOTS"]], SENTINEL_PERIOD, false).await?.remove(0);
         let slots = slots.map_err(|error| refusal(&asked, &error))?;
         let topology = Topology::parse(&slots, &asked).ok().filter(|topology| topology.slots_uncovered() == 0);
         let topology = topology.ok_or_else(|| Error::Transient(format!("{asked} knows no primary for some slots")))?;
@@ -138,7 +141,7 @@ impl Directory {
     pub async fn learn_members(&self, node: &Instance) -> Option<bool> {
         let mut link = Link::open(node.server.clone()).await.ok().filter(|link| link.instance.is_same(node))?;
         let reply =
-            link.exchange(vec![command!["LARDER", "STATUS", "JSON"]], MEMBERS_PERIOD).await.ok()?.pop()?.ok()?;
+            link.exchange(vec![command!["LARDER", "STATUS", "JSON"]], MEMBERS_PERIOD, false).await.ok()?.pop()?.ok()?;
         let status: Status = serde_json::from_slice(reply.as_bytes()?).ok()?;
         let nodes = status.nodes.into_iter().filter(|node| node.state != "left");
         *self.members.lock() = nodes.filter_map(|node| Some((node.client.parse().ok()?, node.id))).collect();

@@ -1,6 +1,7 @@
 //! A connection to one server, and what that server says about itself.
 
-use crate::import::{Server, info};
+use super::info;
+use crate::import::Server;
 use crate::mirror::model::{Error, Identity, Result};
 use crate::mirror::wire;
 use bytes::Bytes;
@@ -126,7 +127,15 @@ impl Link {
         if let Some(error) = replies.iter().filter_map(|reply| reply.as_ref().err()).find(|text| is_unavailable(text)) {
             return Err(refusal(&server.address, error));
         }
+        if replies[0].as_ref().is_err_and(|error| error.starts_with("NOAUTH")) {
+            return Err(Error::Fatal(format!(
+                "{} wants a password: give --password, or put it in the URL",
+                server.address
+            )));
+        }
         let [general, replication, node_id] = [0, 1, 2].map(|at| replies[at].as_ref().map(text_of).unwrap_or_default());
+        // Under `cluster-discovery no`, only INFO has the id.
+        let node_id = info::field(&general, "node_id").unwrap_or(node_id);
         let identity = replies[4].as_ref().ok().map(|reply| wire::read_reply(reply, 0)).transpose()?.map(|read| read.0);
         let instance = Instance { server, general, replication, node_id, identity, seen };
         Ok(Self { instance, connection })
@@ -136,14 +145,21 @@ impl Link {
         self.connection.has_failed()
     }
 
-    /// Sends a pipeline, whose end also brings `instance` up to date. The link is useless after an error.
-    pub async fn exchange(&mut self, mut commands: Vec<Command>, patience: Duration) -> Result<Vec<Reply>> {
+    /// Sends a pipeline. If it `refreshes`, its end brings `instance` up to date. The link is useless after an error.
+    pub async fn exchange(
+        &mut self,
+        mut commands: Vec<Command>,
+        patience: Duration,
+        refreshes: bool,
+    ) -> Result<Vec<Reply>> {
         let Self { instance, connection } = self;
         if commands.is_empty() {
             return Ok(Vec::new());
         }
         let has_identity = instance.identity.is_some();
-        commands.push(if has_identity { wire::read_request(&[]) } else { command!["INFO", "replication"] });
+        if refreshes {
+            commands.push(if has_identity { wire::read_request(&[]) } else { command!["INFO", "replication"] });
+        }
         let megabytes = commands.iter().flatten().map(Bytes::len).sum::<usize>() >> 20;
         let (address, sent) = (&instance.server.address, Instant::now());
         let mut replies = tokio::select! {
@@ -153,7 +169,7 @@ impl Link {
                 return Err(Error::Transient(format!("{address} does not answer")));
             }
         };
-        match replies.pop() {
+        match replies.pop_if(|_| refreshes) {
             Some(Ok(reply)) if has_identity => instance.identity = Some(wire::read_reply(&reply, 0)?.0),
             Some(Ok(reply)) => instance.replication = text_of(&reply),
             Some(Err(error)) if has_identity => return Err(refusal(address, &error)),

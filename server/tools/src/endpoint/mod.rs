@@ -1,21 +1,23 @@
-//! One side of a mirror or a comparison: Redis, Valkey or Larder, in any topology.
+//! The client of all tools that read or write keys: a server or cluster of Redis, Valkey or Larder, in any topology.
 //!
 //! An exchange takes the connections out of the endpoint, and puts them back once all replies have come. So a call that
 //! fails or is cancelled closes them, and the next call finds the servers anew. Between calls, database 0 is selected.
 
+mod databases;
 mod discovery;
-pub(super) mod link;
+pub mod info;
+pub(crate) mod link;
 mod store;
 
 use self::discovery::{Directory, Session};
 use self::link::{Command, Instance, Link, Reply, command, is_unavailable, refusal};
-use super::model::{Error, Identity, Key, Result};
-use super::wire;
 use crate::Failure;
-use crate::import::{Origin, Server};
+use crate::import::{Origin, Primary, Server};
+use crate::mirror::model::{Error, Identity, Key, Result};
+use crate::mirror::wire;
 use bytes::Bytes;
 use futures::future::try_join_all;
-use larder_client::Value;
+use larder_client::{Address, Value};
 use larder_protocol::slot_of;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -37,9 +39,9 @@ pub struct Endpoint {
     accepts_replica: bool,
     pin: Option<Identity>,
     /// How many sessions were opened.
-    pub(super) sessions: u64,
+    pub(crate) sessions: u64,
     /// Counts the restarts, failovers and losses that were noticed.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
     reported_generation: u64,
     /// Which databases exist, as far as this session has asked.
     databases: BTreeMap<u16, bool>,
@@ -47,6 +49,8 @@ pub struct Endpoint {
     timeouts: Vec<Instant>,
     /// When FT._LIST was last found to be unknown.
     lacked_search: Option<Instant>,
+    /// Whether PEXPIRETIME was refused.
+    lacks_expiry_times: bool,
 }
 
 impl fmt::Display for Endpoint {
@@ -67,13 +71,28 @@ impl Endpoint {
             return Err(Error::Fatal(format!("{}: the user needs the permission for INFO", first.server.address)));
         }
         let accepts_replica = first.is_replica() && !first.is_cluster() && !primary.has_sentinel();
-        let directory = Arc::new(Directory { given: origin.server, primary, members: Mutex::default() });
+        let directory =
+            Arc::new(Directory { given: origin.server, primary, members: Mutex::default(), discovers: true });
         let session = directory.session(link).await?;
         if first.is_larder() {
             directory.learn_members(&first).await;
         }
         let instances = session.links.iter().map(|link| link.instance.clone()).collect();
         Ok(Self { session: Some(session), sessions: 1, ..Self::new(directory, instances, accepts_replica) })
+    }
+
+    /// One server, whatever it is a part of. Its user needs no permission beyond the commands that are sent.
+    pub async fn direct(server: Server) -> Result<Self> {
+        let (primary, members) = (Primary::fixed(server.clone()), Mutex::default());
+        let directory = Arc::new(Directory { given: server.clone(), primary, members, discovers: false });
+        let session = directory.session(Link::open(server).await?).await?;
+        let instances = vec![session.links[0].instance.clone()];
+        Ok(Self { session: Some(session), sessions: 1, ..Self::new(directory, instances, true) })
+    }
+
+    /// Lets it continue at these nodes of a Larder, which come with their ids.
+    pub(crate) fn set_members(&self, members: Vec<(Address, String)>) {
+        *self.directory.members.lock() = members;
     }
 
     fn new(directory: Arc<Directory>, instances: Vec<Instance>, accepts_replica: bool) -> Self {
@@ -89,6 +108,7 @@ impl Endpoint {
             databases: BTreeMap::new(),
             timeouts: Vec::new(),
             lacked_search: None,
+            lacks_expiry_times: false,
         }
     }
 
@@ -136,6 +156,21 @@ impl Endpoint {
         self.require(reply)
     }
 
+    /// Sends commands to a database of one of the servers. If that does not exist, it is the reply to each.
+    pub async fn send_to(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>> {
+        let (count, place) = (commands.len(), Key::new(database, b""));
+        let mut replies = self.by_key(vec![(&place, commands)]).await?.remove(0);
+        replies.resize(count, Err(NO_DATABASE.into()));
+        Ok(replies)
+    }
+
+    /// Why its keys may be outdated, as of the last call.
+    pub fn staleness(&self) -> Option<String> {
+        let is_cut_off = |it: &&Instance| it.field::<String>("master_link_status").is_some_and(|link| link != "up");
+        let replica = self.instances.iter().filter(|it| it.is_replica() && !it.is_larder()).find(is_cut_off)?;
+        Some(format!("{} is a replica that is cut off from its primary", replica.server.address))
+    }
+
     /// Sends each command to the server and database of its key.
     pub async fn pipeline(&mut self, commands: &[(Key, Command)]) -> Result<Vec<Reply>> {
         let groups = commands.iter().map(|(key, command)| (key, vec![command.clone()])).collect();
@@ -146,28 +181,28 @@ impl Endpoint {
         }
     }
 
-    pub(super) fn instance(&self) -> &Instance {
+    pub(crate) fn instance(&self) -> &Instance {
         &self.instances[0]
     }
 
-    pub(super) fn members(&self) -> Vec<Server> {
+    pub(crate) fn members(&self) -> Vec<Server> {
         self.directory.members.lock().iter().map(|member| self.directory.given.at(member.0.clone())).collect()
     }
 
-    pub(super) fn refusal(&self, error: &str) -> Error {
+    pub(crate) fn refusal(&self, error: &str) -> Error {
         refusal(&self.directory.given.address, error)
     }
 
-    pub(super) fn require(&self, reply: Reply) -> Result<Value> {
+    pub(crate) fn require(&self, reply: Reply) -> Result<Value> {
         reply.map_err(|error| self.refusal(&error))
     }
 
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.session = None;
     }
 
     /// Opens a session, unless there is a usable one.
-    pub(super) async fn open(&mut self) -> Result<()> {
+    pub(crate) async fn open(&mut self) -> Result<()> {
         if self.session.as_mut().is_none_or(Session::is_outdated) {
             self.close();
             let session = Box::pin(self.directory.open(&self.instances[0], self.sessions > 0)).await?;
@@ -208,7 +243,7 @@ impl Endpoint {
     }
 
     /// Sends a pipeline to each primary, concurrently. It never reconnects, since a write relies on its session.
-    pub(super) async fn exchange(&mut self, pipelines: Vec<Vec<Command>>) -> Result<Vec<Vec<Reply>>> {
+    pub(crate) async fn exchange(&mut self, pipelines: Vec<Vec<Command>>) -> Result<Vec<Vec<Reply>>> {
         let mut session = self.session.take().ok_or_else(|| Error::Transient(format!("{self} is unavailable")))?;
         if self.timeouts.last().is_some_and(|last| last.elapsed() > TIMEOUT_MEMORY) {
             self.timeouts.clear();
@@ -216,31 +251,31 @@ impl Endpoint {
         let (begun, patience) = (Instant::now(), PATIENCE * (1 + self.timeouts.len() as u32));
         let mut exchanges = Vec::new();
         for (link, commands) in session.links.iter_mut().zip(pipelines) {
-            exchanges.push(link.exchange(commands, patience));
+            exchanges.push(link.exchange(commands, patience, self.directory.discovers));
         }
         let replies = try_join_all(exchanges).await;
         self.timeouts.extend((replies.is_err() && begun.elapsed() > patience).then(Instant::now));
         let replies = replies?;
         self.adopt(session)?;
         let mut errors = replies.iter().flatten().filter_map(|reply| reply.as_ref().err());
-        if errors.any(|error| is_unavailable(error) && !error.starts_with("ASK ")) {
+        if self.directory.discovers && errors.any(|error| is_unavailable(error) && !error.starts_with("ASK ")) {
             self.close();
         }
         Ok(replies)
     }
 
-    pub(super) async fn exchange_at(&mut self, shard: usize, commands: Vec<Command>) -> Result<Vec<Reply>> {
+    pub(crate) async fn exchange_at(&mut self, shard: usize, commands: Vec<Command>) -> Result<Vec<Reply>> {
         let mut pipelines = vec![Vec::new(); shard];
         pipelines.push(commands);
         Ok(self.exchange(pipelines).await?.pop().unwrap_or_default())
     }
 
     /// The reply of each primary.
-    pub(super) async fn everywhere(&mut self, command: Command) -> Result<Vec<Reply>> {
+    pub(crate) async fn everywhere(&mut self, command: Command) -> Result<Vec<Reply>> {
         Ok(self.exchange(vec![vec![command]; self.instances.len()]).await?.into_iter().flatten().collect())
     }
 
-    pub(super) fn shard_of(&self, name: &[u8]) -> usize {
+    pub(crate) fn shard_of(&self, name: &[u8]) -> usize {
         let shard = self.session.as_ref().and_then(|session| {
             let topology = session.topology.as_ref()?;
             let leader = topology.leader(slot_of(name))?;
@@ -250,7 +285,7 @@ impl Endpoint {
     }
 
     /// Commands that follow a refused SELECT would run in the wrong database, so this is asked first.
-    pub(super) async fn has_database(&mut self, database: u16) -> Result<bool> {
+    pub(crate) async fn has_database(&mut self, database: u16) -> Result<bool> {
         if let Some(exists) = self.databases.get(&database).copied().or((database == 0).then_some(true)) {
             return Ok(exists);
         }
@@ -276,7 +311,7 @@ impl Endpoint {
     }
 
     /// Makes a pipeline for each primary. Omits the groups whose database is not known to exist.
-    pub(super) fn route(&self, groups: Vec<(&Key, Vec<Command>)>) -> (Vec<Vec<Command>>, Places) {
+    pub(crate) fn route(&self, groups: Vec<(&Key, Vec<Command>)>) -> (Vec<Vec<Command>>, Places) {
         let (mut pipelines, mut selected) = (vec![Vec::new(); self.instances.len()], vec![0; self.instances.len()]);
         let mut places = Vec::with_capacity(groups.len());
         for (key, commands) in groups {
@@ -299,10 +334,10 @@ impl Endpoint {
 }
 
 /// The only reply to a group of commands whose database does not exist.
-pub(super) const NO_DATABASE: &str = "ERR DB index is out of range";
+pub(crate) const NO_DATABASE: &str = "ERR DB index is out of range";
 
 /// For each group of commands, its pipeline and its positions there.
-pub(super) struct Places(Vec<Option<(usize, std::ops::Range<usize>)>>);
+pub(crate) struct Places(Vec<Option<(usize, std::ops::Range<usize>)>>);
 
 impl Places {
     pub fn gather(self, replies: &[Vec<Reply>]) -> Vec<Vec<Reply>> {

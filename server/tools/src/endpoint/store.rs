@@ -1,12 +1,13 @@
 //! Scans and reads the keys, functions and search indexes of an endpoint.
 
+use super::info;
 use super::link::{Command, Reply, command, is_unavailable, reply_of, text_of};
 use super::{Endpoint, NO_DATABASE, select};
-use crate::import::info;
+use crate::import::Server;
 use crate::indexes::{self, Channel, Indexes};
 use crate::mirror::model::{Error, Item, Key, Read, Result, Scope, Store};
 use crate::mirror::wire;
-use crate::replies::scan_page;
+use crate::replies::{retry, scan_page};
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::Value;
@@ -18,10 +19,10 @@ use std::time::{Duration, Instant};
 const SEARCH_PROBE_PERIOD: Duration = Duration::from_secs(60);
 /// A read takes no further value once it has this many bytes.
 const READ_BYTES: i64 = 8 << 20;
+/// Keys in one request of [`Endpoint::read_some`].
+const READ_KEYS_MAX: usize = 500;
 /// The size of a value at a server that refuses MEMORY USAGE.
 const ASSUMED_BYTES: i64 = 32 << 10;
-/// How many databases are counted in a round trip: one more than the default, so that the first finds the end.
-const DATABASES_STEP: u16 = 17;
 
 #[derive(Debug, Default)]
 pub struct Cursor {
@@ -112,24 +113,52 @@ impl Channel for Endpoint {
     }
 
     async fn send(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>> {
-        let (count, place) = (commands.len(), Key::new(database, b""));
-        let mut replies = self.by_key(vec![(&place, commands)]).await?.remove(0);
-        replies.resize(count, Err(NO_DATABASE.into()));
-        Ok(replies)
+        self.send_to(database, commands).await
     }
 }
 
 impl Endpoint {
+    /// The search indexes that any of these primaries has.
+    pub async fn indexes_of_all(servers: &[Server]) -> Result<Indexes> {
+        let mut union = Indexes::default();
+        for server in servers {
+            let Indexes { mut all, unlisted, .. } = Self::direct(server.clone()).await?.indexes().await?;
+            all.retain(|index| union.namesake(index).is_none());
+            union.all.extend(all);
+            union.unlisted = union.unlisted.or(unlisted);
+        }
+        Ok(union)
+    }
+
+    /// Reads at least one of the keys, and removes those that it has read.
+    pub async fn read_some(&mut self, keys: &mut Vec<Key>) -> Result<BTreeMap<Key, Read>> {
+        let batch = keys.split_off(keys.len().saturating_sub(READ_KEYS_MAX));
+        let unavailable = Error::Transient(format!("{self}: the key {} is unavailable", batch[0]));
+        let reads = retry(async || match self.read(&batch).await? {
+            reads if reads.iter().any(|read| *read != Read::Deferred) => Ok(reads),
+            _ => Err(unavailable.clone()),
+        })
+        .await?;
+        let (deferred, read): (BTreeMap<_, _>, _) =
+            batch.into_iter().zip(reads).partition(|(_, read)| *read == Read::Deferred);
+        keys.extend(deferred.into_keys());
+        Ok(read)
+    }
+
     async fn open_for_reading(&mut self) -> Result<()> {
         self.open().await?;
         if std::mem::replace(&mut self.reported_generation, self.generation) != self.generation && self.pin.is_some() {
             return Err(Error::Reset(format!("{self} has a new primary")));
         }
-        Ok(())
+        self.pin.as_ref().and_then(|_| self.staleness()).map_or(Ok(()), |reason| {
+            // A new session learns whether that has changed.
+            self.close();
+            Err(Error::Transient(reason))
+        })
     }
 
     /// The code of each primary's function libraries, by their names.
-    pub(in crate::mirror) async fn shard_libraries(&mut self) -> Result<Vec<BTreeMap<String, Bytes>>> {
+    pub(crate) async fn shard_libraries(&mut self) -> Result<Vec<BTreeMap<String, Bytes>>> {
         let entry = |of: &Value| Some((text_of(of.get("library_name")?), of.get("library_code")?.as_bytes()?.clone()));
         let mut shards = Vec::new();
         for (shard, reply) in self.everywhere(command!["FUNCTION", "LIST", "WITHCODE"]).await?.into_iter().enumerate() {
@@ -149,7 +178,7 @@ impl Endpoint {
     /// The epoch and slots that each primary of a Redis Cluster claims. A scan could miss a key that migrates.
     async fn layout(&mut self) -> Result<Vec<String>> {
         let (mut layout, mut slots) = (Vec::new(), 0);
-        if !self.instance().is_cluster() {
+        if !self.instance().is_cluster() || !self.directory.discovers {
             return Ok(layout);
         }
         for reply in self.everywhere(command!["CLUSTER", "NODES"]).await? {
@@ -172,42 +201,12 @@ impl Endpoint {
         Ok(layout)
     }
 
-    /// The shards and databases that may have keys of a scope.
-    pub async fn used_databases(&mut self, scope: &Scope) -> Result<Vec<(usize, u16)>> {
-        let mut used = Vec::new();
-        if let Some(only) = scope.database {
-            if self.has_database(only).await? {
-                used.extend((0..self.instances.len()).map(|shard| (shard, only)));
-            }
-        } else if self.is_larder() {
-            // Its INFO omits partitions that are slow to answer.
-            for first in (0..u16::MAX).step_by(DATABASES_STEP.into()) {
-                let sizes = (first..first + DATABASES_STEP).flat_map(|number| [select(number), command!["DBSIZE"]]);
-                let commands = sizes.chain([select(0)]).collect();
-                let replies = self.exchange_at(0, commands).await?;
-                for ([selected, size], number) in replies.as_chunks::<2>().0.iter().zip(first..=u16::MAX) {
-                    if selected.as_ref().is_err_and(|error| error == NO_DATABASE) {
-                        return Ok(used);
-                    }
-                    let size = self.require(selected.clone().and(size.clone()))?;
-                    used.extend((size.as_i64() != Some(0)).then_some((0, number)));
-                }
-            }
-        } else {
-            for (shard, reply) in self.everywhere(command!["INFO", "keyspace"]).await?.into_iter().enumerate() {
-                let place =
-                    |line: &str| Some((shard, line.strip_prefix("db")?.split_once(':')?.0.parse::<u16>().ok()?));
-                used.extend(text_of(&self.require(reply)?).lines().filter_map(place));
-            }
-        }
-        Ok(used)
-    }
-
     /// Reads with the commands of Redis: first the sizes, and then as many values as fit.
     async fn dump(&mut self, keys: &[Key]) -> Result<Vec<Read>> {
         let sizes = keys.iter().map(|key| (key, vec![command!["MEMORY", "USAGE", key.name]])).collect();
         let sizes = self.by_key(sizes).await?;
-        let is_relative = self.instances.iter().any(|instance| instance.major_version("redis_version") < Some(7));
+        let is_relative = self.lacks_expiry_times
+            || self.instances.iter().any(|instance| instance.major_version("redis_version") < Some(7));
         let expiry = if is_relative { "PTTL" } else { "PEXPIRETIME" };
         let mut bytes = 0;
         let fitting = sizes.iter().take_while(|size| {
@@ -232,6 +231,11 @@ impl Endpoint {
             |error: &String| !is_unavailable(error) && !error.starts_with("EXECABORT") && error != NO_DATABASE;
         if replies.iter().flatten().any(|reply| reply.as_ref().is_err_and(is_refusal)) {
             replies = self.by_key(groups(false)).await?;
+        }
+        let names_expiry = |error: &String| error.to_ascii_lowercase().contains("'pexpiretime'");
+        if !is_relative && replies.iter().flatten().any(|reply| reply.as_ref().is_err_and(names_expiry)) {
+            self.lacks_expiry_times = true;
+            return Box::pin(self.dump(keys)).await;
         }
         let mut reads = Vec::with_capacity(keys.len());
         for (key, replies) in keys.iter().zip(replies) {

@@ -1,7 +1,8 @@
 //! Distinguishes evicted keys from expired ones, since both lower the key count.
 
 use super::handoff::other_nodes;
-use super::{Server, Target, info};
+use super::{Server, Target};
+use crate::endpoint::info;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 

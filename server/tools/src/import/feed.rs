@@ -1,5 +1,7 @@
 //! Decodes the replication stream of a source server.
 
+use super::Server;
+use super::currency::until_replaced;
 use super::link::Link;
 use super::spool::Spool;
 use super::status::Stream;
@@ -37,9 +39,9 @@ pub(super) struct Writes {
 
 impl WriteStream {
     /// Starts receiving the stream that follows the snapshot. A large backlog spills to files in `directory`.
-    pub fn begin(link: Link, directory: &Path, stream: Arc<Stream>) -> Self {
+    pub fn begin(source: Server, link: Link, directory: &Path, stream: Arc<Stream>) -> Self {
         let spool = Arc::new(Spool::new(directory));
-        let receiver = tokio::spawn(receive(link, Arc::clone(&spool), stream));
+        let receiver = tokio::spawn(receive(source, link, Arc::clone(&spool), stream));
         let limits = Limits { bulk_bytes_max: VALUE_BYTES_MAX, command_bytes_max: u32::MAX, ..Limits::default() };
         let (buffer, batch) = (BytesMut::new(), CommandBatch::default());
         Self { spool, receiver, buffer, decoder: RequestDecoder::new(limits), batch }
@@ -71,13 +73,17 @@ impl Drop for WriteStream {
     }
 }
 
-async fn receive(mut link: Link, spool: Arc<Spool>, stream: Arc<Stream>) {
+async fn receive(mut source: Server, mut link: Link, spool: Arc<Spool>, stream: Arc<Stream>) {
     loop {
-        let lost = link.receive(&spool, &stream.received, &stream.repeated).await;
-        *stream.trouble.lock() = Some(lost.to_string());
+        let lost = tokio::select! {
+            lost = link.receive(&spool, &stream.received, &stream.repeated) => lost.to_string(),
+            // A deposed primary goes on for some seconds.
+            reason = until_replaced(&stream, &source) => reason,
+        };
+        *stream.trouble.lock() = Some(lost);
         link = loop {
             tokio::time::sleep(PAUSE).await;
-            let source = stream.primary.locate().await;
+            source = stream.primary.locate().await;
             match source.link(Some(&link.place)).await {
                 Ok(next) if next.is_whole => {
                     return spool.end(format!("{} does not remember all of its writes since then", source.address));
@@ -86,6 +92,7 @@ async fn receive(mut link: Link, spool: Arc<Spool>, stream: Arc<Stream>) {
                 Err(error) => *stream.trouble.lock() = Some(error.to_string()),
             }
         };
+        link.place.history.clone_into(&mut stream.history.lock());
         *stream.trouble.lock() = None;
     }
 }

@@ -6,7 +6,8 @@ use super::markers::LEASE_KEY;
 use super::origin::{Origin, Primaries, Primary, RESHARDED};
 use super::status::{Phase, Status, Stream};
 use super::writes::{deletes_documents, search_write};
-use super::{Direct, Hold, ImportStats, LoadProgress, Server, Target, info, survey};
+use super::{Hold, ImportStats, LoadProgress, Server, Target, survey};
+use crate::endpoint::{Endpoint, info};
 use crate::indexes::{self, Indexes};
 use crate::replies::is_transient;
 use crate::{ExitError, Outcome, failed, unreachable};
@@ -239,10 +240,10 @@ impl SourceFollower {
             };
             match received.await {
                 Ok(link) => {
-                    let stream = Arc::new(Stream::new(Arc::clone(primary), link.place.offset));
+                    let stream = Arc::new(Stream::new(Arc::clone(primary), link.place.clone()));
                     return Ok(Snapshot {
                         file,
-                        feed: WriteStream::begin(link, &self.directory, Arc::clone(&stream)),
+                        feed: WriteStream::begin(source, link, &self.directory, Arc::clone(&stream)),
                         stream,
                     });
                 }
@@ -261,7 +262,7 @@ impl SourceFollower {
 /// Asks for the search indexes that a snapshot has only named. Without an answer, they stay among what is left out.
 async fn copy_indexes(source: Server, target: &mut Target) -> Outcome {
     if target.stats.left_out.iter().any(|data| data.is_search_indexes())
-        && let Ok(indexes) = Direct::list_all(std::slice::from_ref(&source)).await
+        && let Ok(indexes) = Endpoint::indexes_of_all(std::slice::from_ref(&source)).await
         && !indexes.all.is_empty()
     {
         target.stats.left_out.retain(|data| !data.is_search_indexes());
@@ -315,7 +316,7 @@ impl Target {
     async fn empty(&mut self) -> Outcome {
         let emptied = match self.connection.call(&[b"FLUSHALL"]).await {
             Err(larder_client::Error::Reply(reason)) if reason.starts_with("ERR unknown command") => {
-                let (mut server, none) = (Direct::connect(&self.server).await?, Indexes::default());
+                let (mut server, none) = (Endpoint::direct(self.server.clone()).await?, Indexes::default());
                 let present = indexes::list(&mut server).await?;
                 let drops = indexes::plan(&none, &present, true, &|_| true);
                 none.describe(&indexes::execute(&mut server, drops).await?).into_iter().for_each(self.report_warning);

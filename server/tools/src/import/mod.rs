@@ -10,7 +10,7 @@
 //! While writes are replayed, no key expires: a [`Hold`] lasts from the first item to the last write.
 
 mod aof;
-mod direct;
+mod currency;
 mod evictions;
 mod expiry;
 mod feed;
@@ -18,27 +18,26 @@ pub(crate) mod files;
 mod follower;
 mod handoff;
 mod hold;
-pub mod info;
 mod link;
 mod manifest;
 pub mod markers;
 mod origin;
 mod release;
 mod sample;
+pub mod sentinels;
 mod spool;
 mod status;
 pub mod survey;
 mod target;
 mod writes;
 
-pub(crate) use direct::Direct;
 pub use evictions::Evictions;
-pub(crate) use expiry::released;
+pub(crate) use expiry::{released, with_true_times};
 pub use files::Files;
 pub use follower::SourceFollower;
 pub use hold::{ADVICE, HOLDING, Hold, RELEASING};
-pub use origin::Origin;
-pub(crate) use origin::{Primaries, Primary};
+pub(crate) use origin::Primaries;
+pub use origin::{Origin, Primary};
 pub use release::ReleaseSummary;
 pub use sample::{Sample, SampledKey};
 pub use status::{Phase, Status};

@@ -1,8 +1,9 @@
 //! Finds the servers that have the data behind an address: itself, the primary that a Sentinel names, or all primaries
 //! of a Redis Cluster.
 
+use super::Server;
 use super::link::LinkError;
-use super::{Server, info};
+use crate::endpoint::info;
 use crate::{ExitError, Outcome, failed};
 use larder_client::{Address, Connection, Error, Options, Topology, Value};
 use larder_protocol::SLOTS;
@@ -183,6 +184,10 @@ impl Primaries {
 pub(super) const RESHARDED: &str = "slots have moved within the Redis Cluster";
 
 impl Primary {
+    pub(crate) fn fixed(server: Server) -> Arc<Self> {
+        Arc::new(Self { server: Mutex::new(server), lookup: Lookup::Fixed })
+    }
+
     pub fn server(&self) -> Server {
         self.server.lock().clone()
     }
@@ -193,17 +198,25 @@ impl Primary {
 
     /// Asks whether there was a failover. Without an answer the server stays the same.
     pub async fn locate(&self) -> Server {
-        let found = match &self.lookup {
-            Lookup::Fixed => None,
+        self.confirm().await.unwrap_or_else(|| self.server())
+    }
+
+    /// The present primary; `None` if its Sentinel or cluster does not answer.
+    pub(crate) async fn confirm(&self) -> Option<Server> {
+        let address = match &self.lookup {
+            Lookup::Fixed => return Some(self.server()),
             Lookup::Sentinel { sentinel, name } => {
-                async { named_primary(&mut sentinel.connect_plainly().await?, name).await }.await.ok()
+                async { named_primary(&mut sentinel.connect_plainly().await?, name).await }.await.ok()?
             }
-            Lookup::Cluster { nodes, slot } => any_topology(nodes).await.and_then(|all| all.leader(*slot).cloned()),
+            Lookup::Cluster { nodes, slot } => any_topology(nodes).await?.leader(*slot)?.clone(),
         };
-        if let Some(address) = found {
-            self.server.lock().address = address;
-        }
-        self.server()
+        self.server.lock().address = address;
+        Some(self.server())
+    }
+
+    /// The Sentinel that names it, and the name.
+    pub(super) fn sentinel(&self) -> Option<(&Server, &str)> {
+        if let Lookup::Sentinel { sentinel, name } = &self.lookup { Some((sentinel, name)) } else { None }
     }
 }
 

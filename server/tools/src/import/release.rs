@@ -3,7 +3,7 @@
 
 use super::expiry::released;
 use super::hold::HOLDING;
-use super::info;
+use crate::endpoint::info;
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::{Connection, Error, Value};
@@ -122,7 +122,8 @@ async fn databases(connection: &mut Connection) -> Result<Vec<u64>, Error> {
             Ok(_) => {}
             Err(Error::Reply(reason)) if reason.contains("out of range") => break,
             Err(Error::Reply(reason)) if reason.starts_with("NOPERM") => {
-                return Ok(info::databases(connection).await?.iter().map(|database| database.number).collect());
+                let listed = info::databases(&info::section(connection, "keyspace").await?);
+                return Ok(listed.ok_or(Error::Reply(reason))?.iter().map(|it| it.number.into()).collect());
             }
             Err(error) => return Err(error),
         }

@@ -1,5 +1,6 @@
 //! Replication progress of an import.
 
+use super::link::ReplicationOffset;
 use super::origin::{Primaries, Primary};
 use super::{ImportStats, LoadProgress};
 use parking_lot::Mutex;
@@ -43,6 +44,8 @@ pub enum Phase {
 /// The replication stream of one primary.
 pub struct Stream {
     pub primary: Arc<Primary>,
+    /// The replication id of the offsets.
+    pub(super) history: Mutex<String>,
     /// Replication offsets: received and applied.
     pub received: AtomicU64,
     pub repeated: AtomicU64,
@@ -51,8 +54,9 @@ pub struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(primary: Arc<Primary>, offset: u64) -> Self {
-        Self { primary, received: offset.into(), repeated: offset.into(), trouble: Mutex::default() }
+    pub(super) fn new(primary: Arc<Primary>, ReplicationOffset { history, offset }: ReplicationOffset) -> Self {
+        let history = Mutex::new(history);
+        Self { primary, history, received: offset.into(), repeated: offset.into(), trouble: Mutex::default() }
     }
 }
 

@@ -7,7 +7,8 @@ use super::handoff::Handoff;
 use super::markers::is_mirror_key;
 use super::sample::Sample;
 use super::writes::{divided, has_metadata, is_about_producers, is_duplicate, is_settled, translated};
-use super::{Direct, Hold, Server};
+use super::{Hold, Server};
+use crate::endpoint::Endpoint;
 use crate::indexes::{self, Indexes};
 use crate::{Outcome, failed, unreachable};
 use bytes::Bytes;
@@ -103,7 +104,7 @@ impl LoadProgress {
 pub struct Target {
     pub(super) server: Server,
     pub connection: Connection,
-    pub(super) database: u64,
+    pub(crate) database: u64,
     pub(super) handoff: Handoff,
     pub replace: bool,
     /// If there is one, expiry times are stored as held ones.
@@ -230,7 +231,7 @@ impl Target {
         wanted.caveat().into_iter().for_each(self.report_warning);
         let (begun, server, replaces) = (Instant::now(), &self.server, self.replace);
         self.stats.refused_indexes = loop {
-            let adding = async { indexes::add(&mut Direct::connect(server).await?, wanted, replaces).await };
+            let adding = async { indexes::add(&mut Endpoint::direct(server.clone()).await?, wanted, replaces).await };
             match adding.await {
                 Err(crate::replies::Error::Transient(_)) if begun.elapsed() < RETRY_TIMEOUT => {}
                 refused => break BTreeSet::from_iter(refused?),

@@ -5,11 +5,10 @@
 //!                       |                                ^
 //!                       +--> at a start or a gap: Scan --+
 //! ```
-//! An `Endpoint` is any kind of server or cluster. `docs/internals/mirrors.md` has the rules.
+//! `docs/internals/mirrors.md` has the rules.
 
 mod backlog;
 pub mod copier;
-pub mod endpoint;
 pub mod equality;
 pub mod model;
 pub mod notifications;

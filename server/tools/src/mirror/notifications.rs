@@ -3,7 +3,8 @@
 //! Notifications have no cursor. So whenever one may have been missed, all subscriptions begin again, with a scan.
 
 use super::model::{Changes, Error, Feed, Key, Result, Scope};
-use crate::import::{Origin, Primaries, Server, info};
+use crate::endpoint::info;
+use crate::import::{Origin, Primaries, Server};
 use futures::FutureExt;
 use futures::future::try_join_all;
 use larder_client::{Connection, Value};

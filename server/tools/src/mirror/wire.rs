@@ -1,7 +1,7 @@
 //! The client's side of LARDER CHANGES (`dispatch::changes`).
 
-use super::endpoint::Endpoint;
 use super::model::{Attributes, Changes, Error, Feed, Identity, Item, Key, Read, Result, Scope};
+use crate::endpoint::Endpoint;
 use bytes::Bytes;
 use larder_base::byte_reader::ByteReader;
 use larder_base::planted::{Bug, planted};

@@ -1,17 +1,19 @@
 //! `larder backup`: writes the keys, functions, indexes, users and settings of a cluster to a file, or verifies one.
 
-use super::import::report_warning;
+use super::output::{open_pipe, summarize};
 use super::signals::Signals;
 use super::{Progress, Remote};
 use crate::backup::{Archive, ClusterClient, Manifest, check_databases, dump_keys, dump_libraries};
+use crate::import::markers::is_mirror_key;
+use crate::report_warning;
 use crate::{Outcome, failed, say};
 use clap::ArgMatches;
 use larder_base::text::shown;
 use larder_persist::checkpoint::is_checkpoint;
 use larder_rdb::file_writer::FileWriter;
 use serde_json::json;
-use std::io::{self, IsTerminal, Write};
-use std::os::fd::AsFd;
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
 /// Runs the command. After a failure or a signal, no new file is left and an earlier one is untouched.
@@ -21,7 +23,8 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     if matches.get_flag("verify") {
         return verify(path, remote.json, &progress);
     }
-    let outcome = Signals::new()?.interrupt(write(remote, path, &progress), "interrupted").await;
+    let pipe = open_pipe(path).map_err(|error| error.context("no backup was written"))?;
+    let outcome = Signals::new()?.interrupt(write(remote, path, pipe, &progress), "interrupted").await;
     progress.end();
     outcome.map_err(|error| error.context("no backup was written"))
 }
@@ -46,12 +49,9 @@ fn verify(path: &Path, json: bool, progress: &Progress) -> Outcome {
     Ok(())
 }
 
-async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome {
+async fn write(remote: &mut Remote, path: &Path, pipe: Option<File>, progress: &Progress) -> Outcome {
     let unwritten = |error: io::Error| failed(format!("{}: {error}", shown(path)));
-    let is_piped = path == Path::new("-");
-    if is_piped && io::stdout().is_terminal() {
-        return Err(failed("standard output is a terminal: name a file, or use a pipe"));
-    }
+    let is_piped = pipe.is_some();
     if !is_piped && is_checkpoint(path) {
         return Err(failed(format!("{} is a node's checkpoint: choose another name", shown(path))));
     }
@@ -60,14 +60,13 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
     let databases = client.number_setting("databases").await?;
     check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
         .map_err(failed)?;
-    let pipe = || FileWriter::stream(io::stdout().as_fd().try_clone_to_owned()?.into());
-    let mut file = if is_piped { pipe() } else { FileWriter::create_private(path) }.map_err(unwritten)?;
+    let mut file = pipe.map_or_else(|| FileWriter::create_private(path), FileWriter::stream).map_err(unwritten)?;
     let manifest = Manifest::of_cluster(&mut client, &status).await?;
     manifest.write(&mut file).map_err(unwritten)?;
     let libraries = dump_libraries(&mut client, &mut file).await?;
     let show = |keys, total| progress.show_bar("backing up", keys, total, format_args!("{keys} keys"));
-    let sizes = client.sizes(databases).await?;
-    let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
+    let sizes = client.sizes().await?;
+    let keys = dump_keys(&mut client, &mut file, sizes, |key| !is_mirror_key(key), show, report_warning).await?;
     file.finish().map_err(unwritten)?;
     progress.end();
     let (users, settings, counts) = (manifest.users.len(), manifest.settings.len(), manifest.counts());
@@ -82,9 +81,6 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
             if is_piped { "the backup".to_owned() } else { shown(path) }
         ),
     };
-    match is_piped {
-        true => drop(writeln!(io::stderr(), "{summary}")),
-        false => say(summary),
-    }
+    summarize(summary, is_piped);
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! `larder export`: writes all items to a file that redis-server loads. `mirror` writes them to a server.
 
-use super::import::report_warning;
-use super::remote_keys::Source;
+use super::output::{open_pipe, summarize};
+use super::signals::Signals;
+use super::url::without_password;
 use super::{Progress, Remote, mirror};
-use crate::backup::{ClusterClient, dump_keys};
-use crate::{ExitError, Outcome, failed, indexes, misconfigured, say, unreachable};
+use crate::backup::{ClusterClient, dump_keys, dump_libraries};
+use crate::import::markers::is_mirror_key;
+use crate::report_warning;
+use crate::{ExitError, Outcome, failed, indexes, misconfigured};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use larder_rdb::file::{FileError, FileItem, FileReader, FileValue, Record};
@@ -13,7 +16,7 @@ use larder_rdb::json::{REDIS_DEPTH_MAX, depth};
 use larder_rdb::module;
 use serde_json::json;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Runs the command.
 pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
@@ -21,23 +24,49 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if path.contains("://") {
         return mirror::export(remote, matches, path).await;
     }
+    check_arguments(matches, path)?;
+    to_file(remote, matches, path).await
+}
+
+fn check_arguments(matches: &ArgMatches, path: &str) -> Outcome {
     let for_servers = ["follow", "replace", "accept-loss", "name", "prefix", "database", "master-name"];
     if let Some(flag) = for_servers.iter().find(|flag| matches.value_source(flag) == Some(ValueSource::CommandLine)) {
         return Err(misconfigured(format!("--{flag} needs a running server instead of a file: redis://HOST:PORT")));
     }
     if !path.contains('/') && path.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
+        if without_password(path) != path {
+            return Err(misconfigured("to copy to a running server, put redis:// before its user and password"));
+        }
         report_warning("this writes a file. To copy to a running server, put redis:// before its address".into());
     }
-    let mut source = Source::connect(remote.server(), "--password").await?;
+    Ok(())
+}
+
+async fn to_file(remote: &Remote, matches: &ArgMatches, path: &str) -> Outcome {
+    // The header has the lowest version that fits, which is known only at the end.
+    let pipe = open_pipe(Path::new(path))?;
+    let spool = pipe.as_ref().map(|_| tempfile::tempdir()).transpose().map_err(failed)?;
+    let file = spool.as_ref().map_or_else(|| PathBuf::from(path), |directory| directory.path().join("export.rdb"));
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
     let on_progress = |count, total| progress.show_bar("writing", count, total, format_args!("{count} keys"));
-    let mut client = ClusterClient::connect(&remote.server()).await.map_err(unreachable)?;
+    let mut client = ClusterClient::connect(&remote.server()).await?;
     let indexes = indexes::list(&mut client).await?;
     let left_out = Vec::from_iter(indexes.all.iter().map(ToString::to_string).chain(indexes.unlisted));
-    let ExportSummary { keys, warnings, too_deep } =
-        write_file(&mut source, &mut client, Path::new(path), reads, on_progress).await?;
+    let writing = write_file(&mut client, &file, reads, on_progress);
+    let written = Signals::new()?.interrupt(writing, "interrupted: no file was written").await;
     progress.end();
+    let ExportSummary { keys, warnings, too_deep } = written?;
+    let is_piped = pipe.is_some();
+    if let Some(mut pipe) = pipe {
+        let mut written = File::open(&file).map_err(failed)?;
+        drop(spool);
+        // A reader that stalls must not keep Ctrl-C from ending the process.
+        let (done, copied) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || done.send(std::io::copy(&mut written, &mut pipe)));
+        let copying = async { copied.await.map_err(failed)?.map_err(|error| failed(format!("{path}: {error}"))) };
+        Signals::new()?.interrupt(copying, "interrupted: the output is incomplete").await?;
+    }
     warnings.into_iter().for_each(|warning| report_warning(warning.into()));
     if !left_out.is_empty() {
         report_warning(format!(
@@ -50,10 +79,13 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
             "{key}: Redis refuses the whole file, since this document has more than {REDIS_DEPTH_MAX} levels"
         ));
     }
-    match remote.json {
-        true => say(json!({ "exported": keys, "file": path, "too_deep": too_deep, "indexes_left_out": left_out })),
-        false => say(format_args!("keys written to {path}: {keys}")),
-    }
+    let summary = match remote.json {
+        true => {
+            json!({ "exported": keys, "file": path, "too_deep": too_deep, "indexes_left_out": left_out }).to_string()
+        }
+        false => format!("keys written to {}: {keys}", if path == "-" { "standard output" } else { path }),
+    };
+    summarize(summary, is_piped);
     Ok(())
 }
 
@@ -66,10 +98,9 @@ struct ExportSummary {
     too_deep: Vec<String>,
 }
 
-/// Writes all data of `source` to a file. `on_progress` is called with the keys
+/// Writes all data to a file. `on_progress` is called with the keys
 /// written and the total.
 async fn write_file(
-    source: &mut Source,
     client: &mut ClusterClient,
     path: &Path,
     reads: TargetServer,
@@ -77,10 +108,11 @@ async fn write_file(
 ) -> Result<ExportSummary, ExitError> {
     let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
     let mut writer = FileWriter::create(path, reads).map_err(explained)?;
-    for code in source.libraries().await {
-        writer.library(&code).map_err(explained)?;
+    if let Err(error) = dump_libraries(client, &mut writer).await {
+        report_warning(format!("if the cluster has functions, they are left out: {error}"));
     }
-    let keys = dump_keys(client, &mut writer, source.databases().await?, |_| true, on_progress, report_warning).await?;
+    let sizes = client.sizes().await?;
+    let keys = dump_keys(client, &mut writer, sizes, |key| !is_mirror_key(key), on_progress, report_warning).await?;
     let warnings = [
         (
             writer.has_timed_fields(),

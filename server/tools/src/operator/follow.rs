@@ -1,26 +1,27 @@
 //! `larder import --follow`: copies a running server, then replicates its writes until the operator has switched the
 //! clients over.
 
-use super::import::{release, report_warning, show_loaded};
-use super::signals::Signals;
-use super::{Progress, Remote, compare, follow_keys};
-use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target, info};
+use super::comparison::sampling;
+use super::import::{keys, release, show_loaded};
+use super::signals::{Signals, Stop};
+use super::{Progress, Remote, follow_keys};
+use crate::endpoint::info;
+use crate::import::sentinels::pause_warning;
+use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target};
 use crate::mirror::model::MARKER_KEY;
+use crate::report_warning;
 use crate::{Outcome, failed, say};
 use clap::ArgMatches;
 use serde_json::json;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How often progress is shown.
 const PERIOD: Duration = Duration::from_millis(200);
 /// How often the nodes are asked whether they have evicted keys.
 const EVICTIONS_PERIOD: Duration = Duration::from_secs(2);
-/// Timeout for the final catch-up if the offset stalls behind the source's.
-const END_MAX: Duration = Duration::from_secs(30);
 
 /// Follows `origin` until a signal comes, and compares both then.
 pub(super) async fn run(
@@ -31,12 +32,15 @@ pub(super) async fn run(
     evictions: &Evictions,
     progress: &Progress,
 ) -> Outcome {
+    if let Ok(primary) = origin.first_primary().await {
+        pause_warning(&primary).await.into_iter().for_each(report_warning);
+    }
     let marker = target.connection.call(&[b"EXISTS", MARKER_KEY.as_bytes()]).await;
     if !target.replace && marker.is_ok_and(|count| count.as_i64() == Some(1)) {
         report_warning(format!("{} has a copy that was made without PSYNC: resuming it", remote.address));
         return follow_keys::run(remote, matches, origin, evictions).await;
     }
-    let has_keys = compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0);
+    let has_keys = keys(remote).await?.0 > 0;
     let search = info::section(&mut target.connection, "search").await.unwrap_or_default();
     if (has_keys || info::field(&search, "search_number_of_indexes") > Some(0u64)) && !target.replace {
         let what = if has_keys { "keys" } else { "search indexes" };
@@ -65,25 +69,32 @@ pub(super) async fn run(
     progress.show("comparing");
     let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
     primaries.check_slots().await?;
-    let compared = compare::run(&primaries.servers(), &follower.target, None).await?;
+    let servers = primaries.servers();
+    let compared = sampling::with_servers(&servers, &follower.target, None).await?;
     let evicted = evictions.count().await;
     progress.end();
     let refused = follower.status.refused();
-    let keys: u64 = compared.counts.iter().map(|count| count.here).sum();
+    let total: u64 = compared.counts.iter().map(|count| count.here).sum();
     if remote.json {
         say(json!({
-            "keys": keys,
+            "keys": total,
             "compared": compared.values,
             "different": compared.different.len(),
             "refused": refused,
             "evicted": evicted,
         }));
     } else {
-        say(format_args!("keys: {keys}; values compared: {}", compared.values));
+        say(format_args!("keys: {total}; values compared: {}", compared.values));
     }
     compared.benign_differences().for_each(report_warning);
     let mut wrong = compared.reasons();
     wrong.extend(follower.status.missing());
+    for (primary, copied) in primaries.all.iter().zip(servers) {
+        if primary.locate().await.address != copied.address {
+            wrong.push(format!("{} has failed over meanwhile, so writes may be missing here", copied.address));
+        }
+    }
+    pause_warning(&primaries.all[0]).await.into_iter().for_each(report_warning);
     wrong.extend(Evictions::reason(evicted));
     if wrong.is_empty() { Ok(()) } else { Err(failed(wrong.join("; "))) }
 }
@@ -100,7 +111,9 @@ async fn follow_until_signal(
     let mut work = pin!(follower.run());
     tokio::select! {
         ended = &mut work => return ended.map(|never| match never {}),
-        () = signals.next() => {}
+        stop = signals.next() => if stop == Stop::Hangup {
+            return Err(failed("stopped by SIGHUP, so later writes are missing here. Begin again with --replace"));
+        },
         never = report(follower, evictions, json, progress) => match never {},
     }
     if status.phase() != Phase::Following {
@@ -111,38 +124,9 @@ async fn follow_until_signal(
     progress.show("applying the last writes");
     tokio::select! {
         ended = &mut work => ended.map(|never| match never {}),
-        () = signals.next() => Err(failed("interrupted before the last writes were applied")),
-        caught_up = catch_up(status) => caught_up,
+        _ = signals.next() => Err(failed("interrupted before the last writes were applied")),
+        caught_up = status.catch_up() => caught_up,
     }
-}
-
-/// Waits until the primaries' current offsets are applied; for a primary that does not answer, the received offset.
-async fn catch_up(status: &Status) -> Outcome {
-    let mut outcome = Ok(());
-    for stream in status.streams() {
-        let source = stream.primary.locate().await;
-        let missing = |why: String| failed(format!("{}: {why}. Its last writes may be missing here", source.address));
-        let goal = compare::offset(&source).await.unwrap_or_else(|error| {
-            outcome = Err(error.failure.because(missing(error.reason)));
-            stream.received.load(Ordering::Relaxed)
-        });
-        let (mut last, mut moved) = (0, Instant::now());
-        loop {
-            if status.phase() != Phase::Following || !status.streams().iter().any(|one| Arc::ptr_eq(one, &stream)) {
-                return Err(missing("a new full sync has started".into()));
-            }
-            let now = stream.repeated.load(Ordering::Relaxed);
-            if now >= goal {
-                break;
-            } else if now != last {
-                (last, moved) = (now, Instant::now());
-            } else if moved.elapsed() > END_MAX {
-                return Err(missing(status.trouble().unwrap_or_else(|| "it sends nothing".into())));
-            }
-            tokio::time::sleep(PERIOD / 10).await;
-        }
-    }
-    outcome
 }
 
 /// Shows the progress. The follower is *in step* if it has caught up and nothing is missing.
@@ -188,7 +172,7 @@ fn show(source: &Server, status: &Status, is_complete: Option<bool>, progress: &
         }
         (Phase::Receiving(read, None), _) => progress.show_often(&format!("receiving, {} MiB", read >> 20)),
         (Phase::Storing(loaded), _) => show_loaded(progress, loaded),
-        (Phase::Following, Some(trouble)) => progress.show(&format!("following; the connection is lost: {trouble}")),
+        (Phase::Following, Some(trouble)) => progress.show(&format!("following, behind: {trouble}")),
         (Phase::Following, None) if is_complete == Some(false) => {
             progress.show("following, caught up but incomplete. Ctrl-C when no client writes any more");
         }

@@ -1,16 +1,17 @@
 //! `larder import --follow` for a source that refuses PSYNC: a mirror from that source into the cluster.
 
 use super::Remote;
-use super::import::{report_warning, survey_source};
+use super::import::survey_source;
 use super::mirror::{self, Job};
 use super::signals::Signals;
+use crate::endpoint::Endpoint;
 use crate::import::{Evictions, ImportStats, Origin};
 use crate::mirror::copier::check_echo;
-use crate::mirror::endpoint::Endpoint;
 use crate::mirror::model::{Key, LEASE_KEY, Read, Scope, Store};
 use crate::mirror::notifications::{NotificationFeed, REQUIREMENT};
 use crate::mirror::target::Claim;
 use crate::mirror::wire::ChangeFeed;
+use crate::report_warning;
 use crate::{Outcome, failed, say};
 use clap::ArgMatches;
 use serde_json::json;
@@ -28,7 +29,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, e
             )));
         }
         check_echo(&mut source).await?;
-        survey_source(remote, &source.servers(), None, &mut stats).await?;
+        survey_source(remote, &source.servers(), &mut stats).await?;
         source.indexes().await?.caveat().into_iter().for_each(report_warning);
         let notifications = if source.is_larder() { None } else { Some(NotificationFeed::open(origin).await?) };
         let target = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;

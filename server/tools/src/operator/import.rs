@@ -1,23 +1,23 @@
 //! `larder import`: imports an RDB file, an AOF, or the keys of running servers.
 
-use super::compare::{self, Comparison};
-use super::remote_keys::Source;
+use super::comparison::sampling::{self, Comparison};
 use super::signals::Signals;
-use super::{Progress, Remote, follow, mirror};
+use super::{Progress, Remote, follow, url};
+use crate::endpoint::Endpoint;
 use crate::import::{
-    ADVICE, Direct, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target,
-    survey,
+    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target, survey,
 };
+use crate::mirror::model::{Attributes, Item, Key, Read, Scope, Store};
+use crate::replies::retry;
+use crate::report_warning;
 use crate::{ExitError, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
 use larder_base::clock;
-use larder_client::Url;
 use larder_rdb::file::{FileItem, FileValue};
 use larder_rdb::{KEY_METADATA, rewrite};
 use serde_json::json;
 use siphasher::sip::SipHasher13;
 use std::collections::{BTreeSet, HashSet};
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -34,6 +34,8 @@ struct Findings {
     /// Keys lost since they were stored, according to the key count and to the nodes' eviction counters.
     missing: Option<u64>,
     evicted: u64,
+    /// Why the source may have been outdated.
+    staleness: Option<String>,
 }
 
 /// Runs the command.
@@ -41,11 +43,13 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let from = matches.get_one::<String>("SOURCE").map_or("", String::as_str);
     let (replace, follow) = (matches.get_flag("replace"), matches.get_flag("follow"));
     let progress = Progress::new(remote.json);
-    let url = from.parse::<Url>().ok();
-    if follow && url.as_ref().is_none_or(|url| url.database.is_some()) {
-        return Err(misconfigured("--follow needs a running server with all its databases: redis://HOST:PORT"));
+    let is_url = from.contains("://");
+    let server = is_url.then(|| url::origin_of(matches, from).and_then(|it| Ok((it, url::scope_of(matches, from)?))));
+    let server = server.transpose()?;
+    if follow && !is_url {
+        return Err(misconfigured("--follow needs a running server: redis://HOST:PORT"));
     }
-    if matches.contains_id("master-name") && url.is_none() {
+    if matches.contains_id("master-name") && !is_url {
         return Err(misconfigured("--master-name needs a Sentinel: redis://HOST:PORT"));
     }
     let target = Target::connect(remote.server(), replace, report_warning).await;
@@ -56,19 +60,18 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if matches.get_flag("fast") {
         target.use_large_batches();
     }
-    let before = keys(&mut target).await;
+    let before = keys(remote).await.ok();
     let evictions = Evictions::watch(&mut target).await;
-    let found = match url {
-        Some(url) => {
-            let origin = mirror::origin_of(matches, from)?;
-            if follow {
-                return follow::run(remote, matches, origin, target, &evictions, &progress).await;
+    let found = match server {
+        Some((origin, scope)) if follow => {
+            if let Some(only) = scope.database {
+                url::check_database(&mut Endpoint::connect(origin.clone()).await?, only, "").await?;
             }
-            let copying = from_servers(remote, &origin, url.database, &mut target, &progress);
-            Signals::new()?.interrupt(copying, INTERRUPTED).await
+            return follow::run(remote, matches, origin, target, &evictions, &progress).await;
         }
-        None if from.contains("://") => {
-            return Err(misconfigured(format!("{from}: give a file, redis://HOST:PORT or rediss://HOST:PORT")));
+        Some((origin, scope)) => {
+            let copying = from_servers(remote, &origin, &scope, &mut target, &progress);
+            Signals::new()?.interrupt(copying, INTERRUPTED).await
         }
         None => from_files(remote, from, &mut target, &progress).await,
     };
@@ -76,7 +79,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let mut found = found?;
     // Commands create and delete keys, so the number of keys says nothing after an AOF.
     if found.commands == 0 {
-        let counts = before.zip(keys(&mut target).await);
+        let counts = before.zip(keys(remote).await.ok());
         let by_ms = clock::unix_ms() + CLOCK_SKEW_MS;
         found.missing = counts
             .map(|((before, expiring), (here, _))| missing(before, expiring, here, replace, &target.stats, by_ms));
@@ -92,6 +95,7 @@ async fn from_files(
     progress: &Progress,
 ) -> Result<Findings, ExitError> {
     if let Err(error) = std::fs::metadata(from) {
+        let from = url::without_password(from);
         let has_port = from.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         let hint = if has_port { format!(". A running server is redis://{from}") } else { String::new() };
         return Err(failed(format!("{from}: {error}{hint}")));
@@ -106,7 +110,7 @@ async fn from_files(
     let storing = async {
         files.store(target, |loaded| show_loaded(progress, loaded)).await?;
         progress.end();
-        let compared = compare::with_sample(target.sample.take().unwrap_or_default(), &remote.server()).await;
+        let compared = sampling::with_file(target.sample.take().unwrap_or_default(), &remote.server()).await;
         Ok(Findings { compared: if_compared(compared), ..Findings::default() })
     };
     Signals::new()?.interrupt(storing, INTERRUPTED).await
@@ -114,7 +118,7 @@ async fn from_files(
 
 /// Replays an AOF. A later command may renew any key, so expiry times count only at the end.
 async fn replay(remote: &Remote, files: &Files, target: &mut Target, progress: &Progress) -> Outcome {
-    if compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0) {
+    if keys(remote).await?.0 > 0 {
         return Err(failed(format!(
             "{} has keys, which the commands of an AOF would change or delete. It needs an empty cluster, also with --replace",
             remote.address
@@ -128,7 +132,7 @@ async fn replay(remote: &Remote, files: &Files, target: &mut Target, progress: &
         .interrupt(storing, "interrupted before the end of the AOF: delete what was imported, and begin again")
         .await;
     target.stats.expired = release(stored, &hold, &mut signals, progress).await?.expired;
-    if let Some((here, _)) = keys(target).await {
+    if let Ok((here, _)) = keys(remote).await {
         target.stats.stored = here;
     }
     Ok(())
@@ -152,6 +156,7 @@ pub(super) async fn release(
     progress: &Progress,
 ) -> Result<ReleaseSummary, ExitError> {
     progress.end();
+    signals.ignore_hangups();
     let releasing = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys")));
     let reason = format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}");
     let released = signals.interrupt(releasing, &reason).await;
@@ -167,30 +172,24 @@ pub(super) async fn release(
     }
 }
 
-fn if_compared(compared: Result<Comparison, ExitError>) -> Option<Comparison> {
-    compared.map_err(|why| report_warning(format!("values cannot be compared: {why}"))).ok()
+fn if_compared(compared: crate::replies::Result<Comparison>) -> Option<Comparison> {
+    compared.map_err(ExitError::from).map_err(|why| report_warning(format!("values cannot be compared: {why}"))).ok()
 }
 
 pub(super) fn show_loaded(progress: &Progress, LoadProgress { bytes, total_bytes, keys }: LoadProgress) {
     progress.show_bar("storing", bytes, total_bytes, format_args!("{keys} keys"));
 }
 
-/// How many keys a node has, and how many of them expire. `None` if it does not report that: the user may lack the
-/// permission.
-async fn keys(target: &mut Target) -> Option<(u64, u64)> {
-    let databases = compare::databases(&mut target.connection).await.ok()?;
-    Some(databases.iter().fold((0, 0), |(keys, expiring), one| (keys + one.keys, expiring + one.expiring)))
+/// How many keys the cluster has, and how many of them expire.
+pub(super) async fn keys(remote: &Remote) -> Result<(u64, u64), ExitError> {
+    let databases = retry(async || Endpoint::direct(remote.server()).await?.databases_without_markers().await).await?;
+    Ok(databases.iter().fold((0, 0), |(keys, expiring), one| (keys + one.keys, expiring + one.expiring)))
 }
 
 /// A lower bound on the imported keys that are gone. Keys that expire by `by_ms` are not counted.
 fn missing(before: u64, expiring: u64, here: u64, replaces: bool, stats: &ImportStats, by_ms: u64) -> u64 {
     let expected = if replaces { before.max(stats.stored) } else { before + stats.stored };
     expected.saturating_sub(here + expiring + stats.expiry_times.passed(by_ms))
-}
-
-/// Prints a warning to standard error.
-pub(super) fn report_warning(text: String) {
-    let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
@@ -246,6 +245,7 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
         reasons.push(format!("keys that could not be stored: {lost}"));
     }
     reasons.extend(stats.left_out_reason());
+    reasons.extend(found.staleness.iter().map(|reason| format!("{reason}, so the copy may lack writes")));
     if reasons.is_empty() { Ok(()) } else { Err(failed(reasons.join("; "))) }
 }
 
@@ -253,103 +253,111 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
 async fn from_servers(
     remote: &Remote,
     origin: &Origin,
-    only: Option<u64>,
+    scope: &Scope,
     target: &mut Target,
     progress: &Progress,
 ) -> Result<Findings, ExitError> {
     let primaries = origin.primaries().await?;
     let servers = primaries.servers();
     // Nothing is copied unless all primaries answer.
-    let total = survey_source(remote, &servers, only, &mut target.stats).await?;
-    let mut libraries = BTreeSet::new();
+    let (mut sources, mut libraries, mut total) = (Vec::new(), BTreeSet::new(), 0);
     for server in &servers {
-        libraries.extend(connect(server).await?.all_libraries().await?);
+        let mut source = Endpoint::direct(server.clone()).await?;
+        if let Some(only) = scope.database
+            && !source.has_database(only).await?
+        {
+            return Err(failed(format!("{source}: DB index is out of range")));
+        }
+        total += source.key_count(scope).await?;
+        let unread = |error| ExitError::from(error).context("the source's functions cannot be read");
+        libraries.extend(source.libraries().await.map_err(unread)?);
+        sources.push(source);
     }
+    survey_source(remote, &servers, &mut target.stats).await?;
     for code in libraries {
         target.add_library(&code).await?;
     }
-    let mut indexes = Direct::list_all(&servers).await?;
-    indexes.all.retain(|index| only.is_none_or(|only| only == u64::from(index.database)));
+    let mut indexes = Endpoint::indexes_of_all(&servers).await?;
+    indexes.all.retain(|index| scope.database.is_none_or(|only| only == index.database));
     target.add_indexes(&indexes).await?;
-    let mut read = 0;
-    for server in &servers {
-        let mut source = connect(server).await?;
-        for (database, _) in databases(&mut source, only).await? {
-            import_database(&mut source, database, target, |count, stored| {
-                read += count;
-                progress.show_bar("copying", read, total, format_args!("{stored} keys"));
-            })
-            .await?;
-        }
+    let (mut read, staleness) = (0, sources.iter().find_map(Endpoint::staleness));
+    for mut source in sources {
+        copy_keys(&mut source, scope, target, |count, stored| {
+            read += count;
+            progress.show_bar("copying", read, total, format_args!("{stored} keys"));
+        })
+        .await?;
     }
     target.send().await?;
     progress.end();
     primaries.check_slots().await?;
-    Ok(Findings { compared: if_compared(compare::run(&servers, &remote.server(), only).await), ..Findings::default() })
+    let compared = if_compared(sampling::with_servers(&servers, &remote.server(), scope.database).await);
+    Ok(Findings { compared, staleness, ..Findings::default() })
 }
 
-async fn connect(server: &Server) -> Result<Source, ExitError> {
-    Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await
-}
-
-/// Warns of the source's users, and records in `stats` what its modules keep outside keys. Returns its number of keys.
-pub(super) async fn survey_source(
-    remote: &Remote,
-    servers: &[Server],
-    only: Option<u64>,
-    stats: &mut ImportStats,
-) -> Result<u64, ExitError> {
-    let mut total = 0;
+/// Warns of the source's users, and records in `stats` what its modules keep outside keys.
+pub(super) async fn survey_source(remote: &Remote, servers: &[Server], stats: &mut ImportStats) -> Outcome {
     for server in servers {
-        let databases = databases(&mut connect(server).await?, only).await?;
-        total += databases.iter().map(|(_, keys)| keys).sum::<u64>();
         let found = survey::module_data(server, report_warning).await;
         stats.left_out.extend(found.map_err(|error| failed(format!("{}: {error}", server.address)))?);
     }
     if let Some(source) = servers.first() {
         survey::warn_of_users(source, &remote.server(), report_warning).await;
     }
-    Ok(total)
+    Ok(())
 }
 
-/// The databases to copy, and how many keys each has.
-async fn databases(source: &mut Source, only: Option<u64>) -> Result<Vec<(u64, u64)>, ExitError> {
-    let mut databases = source.databases().await?;
-    databases.retain(|(database, _)| only.is_none_or(|only| only == *database));
-    if let (Some(only), true) = (only, databases.is_empty()) {
-        // It is empty, or the source has no such database and says so.
-        source.select(only).await?;
-    }
-    Ok(databases)
-}
-
-/// Copies one database. `on_progress` is called with the number of keys just read and the total stored.
-async fn import_database(
-    source: &mut Source,
-    database: u64,
+/// Copies the keys of one primary. `on_progress` is called with the number of keys just read and the total stored.
+async fn copy_keys(
+    source: &mut Endpoint,
+    scope: &Scope,
     target: &mut Target,
     mut on_progress: impl FnMut(u64, u64),
 ) -> Outcome {
-    source.select(database).await?;
-    target.select(database).await?;
-    let (mut more, mut seen) = (true, HashSet::new());
-    while more {
-        let items;
-        (items, more) = source.next().await?;
-        let count = items.len() as u64;
-        for item in items {
-            if !seen.insert(SipHasher13::new().hash(&item.key)) {
-                target.again.insert(item.key.clone());
+    let (mut cursor, mut has_more, mut seen, mut omitted) = (Default::default(), true, HashSet::new(), 0);
+    while has_more {
+        let mut keys;
+        (keys, has_more) = source.scan(scope, &mut cursor).await?;
+        let count = keys.len() as u64;
+        while !keys.is_empty() {
+            for (key, read) in source.read_some(&mut keys).await? {
+                match read {
+                    Read::Present(item) => {
+                        let is_repeated = !seen.insert((key.database, SipHasher13::new().hash(&key.name)));
+                        store(target, &key, item, is_repeated).await?;
+                    }
+                    Read::Unreadable(reason) => {
+                        let what = if reason.contains("pttl") { "TTLs".to_owned() } else { format!("the key {key}") };
+                        return Err(failed(format!("{source}: {what} cannot be read: {reason}")));
+                    }
+                    read => omitted += u64::from(read == Read::Omitted),
+                }
             }
-            target.stats.with_metadata += u64::from(item.payload.first() == Some(&KEY_METADATA));
-            let value = FileValue::Payload(rewrite::portable(&item.payload).unwrap_or(item.payload));
-            target
-                .store(FileItem { key: item.key, value, deadline_ms: item.deadline_ms, ..FileItem::default() })
-                .await?;
+        }
+        if source.generation > 0 {
+            return Err(failed(format!("{source} has restarted or failed over. Import again with --replace")));
         }
         on_progress(count, target.stats.stored);
     }
+    if omitted > 0 {
+        report_warning(format!("{omitted} tagged keys are omitted, since a copy would miss their invalidations"));
+    }
     Ok(())
+}
+
+/// SCAN may return a key twice.
+async fn store(target: &mut Target, key: &Key, item: Item, is_repeated: bool) -> Outcome {
+    if target.database != u64::from(key.database) {
+        target.select(key.database.into()).await?;
+    }
+    if is_repeated {
+        target.again.insert(key.name.to_vec());
+    }
+    target.stats.with_metadata += u64::from(item.payload.first() == Some(&KEY_METADATA));
+    let value = FileValue::Payload(rewrite::portable(&item.payload).unwrap_or_else(|| item.payload.into()));
+    let Attributes { memcached_flags: flags, is_blessed } = item.attributes.unwrap_or_default();
+    let (key, deadline_ms) = (key.name.to_vec(), item.deadline_ms);
+    target.store(FileItem { key, value, deadline_ms, flags, is_blessed, ..FileItem::default() }).await
 }
 
 #[cfg(test)]

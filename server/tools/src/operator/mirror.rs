@@ -1,19 +1,19 @@
 //! Runs a mirror for `larder export URL` and `larder import URL --follow`: its checks, its progress and its end.
 
-use super::import::report_warning;
-use super::signals::Signals;
-use super::{Progress, Remote, comparison, tls};
-use crate::import::{HOLDING, Origin, RELEASING, Server};
+use super::signals::{Signals, Stop};
+use super::url::{check_database, origin_of, scope_of};
+use super::{Progress, Remote, comparison};
+use crate::endpoint::Endpoint;
+use crate::import::{HOLDING, Origin, RELEASING};
 use crate::mirror::copier::{Mirror, Report, check_echo};
-use crate::mirror::endpoint::Endpoint;
-use crate::mirror::model::{Error, Feed, Scope};
+use crate::mirror::model::{Error, Feed};
 use crate::mirror::target::{Claim, Target};
 use crate::mirror::wire::ChangeFeed;
-use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};
+use crate::report_warning;
+use crate::{Failure, Outcome, failed, say, unreachable};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_base::env::Env;
-use larder_client::Url;
 use serde_json::json;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -42,33 +42,6 @@ pub(super) struct Job {
     pub is_incomplete: bool,
 }
 
-/// The server of a URL on the command line.
-pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, ExitError> {
-    let Url { address, mut options, is_secure, .. } = url.parse().map_err(misconfigured)?;
-    if address.host.contains('?') {
-        return Err(misconfigured("the URL takes no parameters: leave out the ? and what follows. TLS is rediss://"));
-    }
-    let password = || std::env::var("LARDER_URL_PASSWORD").ok().filter(|password| !password.is_empty());
-    options.password = options.password.take().filter(|password| !password.is_empty()).or_else(password);
-    let tls = is_secure.then(|| tls::from_files(matches)).transpose().map_err(misconfigured)?;
-    Ok(Origin { server: Server { address, options, tls }, master_name: matches.get_one("master-name").cloned() })
-}
-
-/// The keys that `--prefix`, `--database` and the URL's database select.
-pub(super) fn scope_of(matches: &ArgMatches, url: &str) -> Result<Scope, ExitError> {
-    let in_url = url.parse::<Url>().map_err(misconfigured)?.database.map(u16::try_from).transpose();
-    let in_url = in_url.map_err(|_| misconfigured("the URL's database is out of range"))?;
-    let database = matches.get_one::<u16>("database").copied().or(in_url);
-    if in_url.is_some() && in_url != database {
-        return Err(misconfigured("the URL and --database name different databases: keys keep their database"));
-    }
-    let prefix = matches.get_one::<String>("prefix").cloned().unwrap_or_default();
-    if prefix.ends_with('*') {
-        return Err(misconfigured("--prefix takes the beginning of the keys, not a pattern: leave the * out"));
-    }
-    Ok(Scope { database, prefix: prefix.into() })
-}
-
 /// `larder export URL`.
 pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> Outcome {
     let (origin, scope) = (origin_of(matches, url)?, scope_of(matches, url)?);
@@ -90,14 +63,8 @@ pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> 
     drop(connection);
     let mut source = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
     let (identity, target) = (source.pin().await?, Endpoint::connect(origin).await?);
-    // Many URLs end in /0 without meaning a selection.
-    if let Some(only) = scope.database.filter(|_| !matches.contains_id("database"))
-        && let Some((_, other)) = source.used_databases(&Scope::default()).await?.iter().find(|it| it.1 != only)
-    {
-        return Err(misconfigured(format!(
-            "the URL selects database {only}, but database {other} has keys, and keys keep their database. \
-             Leave /{only} out to copy all, or confirm with --database {only}"
-        )));
+    if let Some(only) = scope.database.filter(|_| !matches.contains_id("database")) {
+        check_database(&mut source, only, &format!(", or confirm with --database {only}")).await?;
     }
     let feed = ChangeFeed::new(source.another(), identity.clone());
     let [replace, accept_loss, follows] = ["replace", "accept-loss", "follow"].map(|flag| matches.get_flag(flag));
@@ -175,8 +142,12 @@ async fn release(target: &mut Target, keeps_marker: bool) -> Outcome {
 
 /// Waits for the operator's signal, if the mirror `follows`, and then for the last changes.
 async fn until_finished(mirror: &Mirror, follows: bool, is_import: bool, signals: &mut Signals) -> Outcome {
-    if follows && signals.next_is_terminate().await && !is_import {
-        return Err(Failure::Terminated.because(format!("stopped by SIGTERM. {RESUMES}")));
+    match if follows { signals.next().await } else { Stop::Interrupt } {
+        Stop::Terminate if !is_import => {
+            return Err(Failure::Terminated.because(format!("stopped by SIGTERM. {RESUMES}")));
+        }
+        Stop::Hangup => return Err(failed(format!("stopped by SIGHUP. {RESUMES}"))),
+        Stop::Interrupt | Stop::Terminate => {}
     }
     if follows && lag_ms(&mirror.report()).is_none_or(|ms| ms > IN_STEP_MS) {
         report_warning("finishing once the rest is copied. Another Ctrl-C stops at once".into());
@@ -191,7 +162,7 @@ async fn until_finished(mirror: &Mirror, follows: bool, is_import: bool, signals
     tokio::select! {
         () = catching_up => Ok(()),
         reason = stall(mirror) => Err(failed(format!("the target is incomplete: {}. {RESUMES}", reason.trim_end_matches('.')))),
-        () = signals.next() => Err(failed(format!("interrupted: the target is incomplete. {RESUMES}"))),
+        _ = signals.next() => Err(failed(format!("interrupted: the target is incomplete. {RESUMES}"))),
     }
 }
 

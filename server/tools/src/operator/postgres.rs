@@ -71,7 +71,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let mut signals = Signals::new()?;
     tokio::select! {
         error = larder_follow::follow(&settings, nodes) => Err(explain(error)),
-        () = signals.next() => {
+        _ = signals.next() => {
             tracing::info!("stopped. Without a feed, tagged keys last --max-lag and Postgres keeps WAL; --drop ends both");
             Ok(())
         }

@@ -1,26 +1,51 @@
-//! SIGINT and SIGTERM for commands that must clean up, or report partial work, before they exit.
+//! SIGINT, SIGTERM and SIGHUP for commands that must clean up, or report partial work, before they exit.
 
 use crate::{ExitError, failed};
+use futures::future::OptionFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Once this is created, neither signal ends the process by itself, even after it is dropped.
-pub(super) struct Signals([Signal; 2]);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stop {
+    Interrupt,
+    Terminate,
+    /// The terminal has gone, as when an SSH session drops.
+    Hangup,
+}
+
+/// Once this is created, none of the signals ends the process by itself, even after it is dropped.
+pub(super) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    hangup: Option<Signal>,
+}
+
+/// Whether SIGHUP would end the process. Under `nohup` it does not, and a handler would undo that.
+fn heeds_hangups() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    ignored.is_some_and(|mask| mask & 1 == 0)
+}
 
 impl Signals {
     pub fn new() -> Result<Self, ExitError> {
-        Ok(Self([signal(SignalKind::interrupt()).map_err(failed)?, signal(SignalKind::terminate()).map_err(failed)?]))
+        let listen = |kind| signal(kind).map_err(failed);
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: heeds_hangups().then(|| listen(SignalKind::hangup())).transpose()?,
+        })
     }
 
-    pub async fn next(&mut self) {
-        self.next_is_terminate().await;
+    /// For work that must end even without a terminal. Both the shell and the kernel may send SIGHUP.
+    pub fn ignore_hangups(&mut self) {
+        self.hangup = None;
     }
 
-    /// Waits for a signal, and returns whether it is SIGTERM.
-    pub async fn next_is_terminate(&mut self) -> bool {
-        let [interrupt, terminate] = &mut self.0;
+    pub async fn next(&mut self) -> Stop {
         tokio::select! {
-            _ = interrupt.recv() => false,
-            _ = terminate.recv() => true,
+            _ = self.interrupt.recv() => Stop::Interrupt,
+            _ = self.terminate.recv() => Stop::Terminate,
+            Some(_) = OptionFuture::from(self.hangup.as_mut().map(Signal::recv)) => Stop::Hangup,
         }
     }
 
@@ -32,7 +57,7 @@ impl Signals {
     ) -> Result<T, ExitError> {
         tokio::select! {
             outcome = work => outcome,
-            () = self.next() => Err(failed(reason)),
+            _ = self.next() => Err(failed(reason)),
         }
     }
 }

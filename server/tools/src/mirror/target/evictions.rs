@@ -1,8 +1,9 @@
 //! Counts the keys that a target evicts.
 
-use crate::import::{Server, info};
-use crate::mirror::endpoint::Endpoint;
-use crate::mirror::endpoint::link::{command, text_of};
+use crate::endpoint::Endpoint;
+use crate::endpoint::info;
+use crate::endpoint::link::{command, text_of};
+use crate::import::Server;
 use crate::mirror::model::Result;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -5,8 +5,8 @@
 //! across slots: there, a new session kills the connections of all earlier ones.
 
 use super::marker::Marker;
-use crate::mirror::endpoint::Endpoint;
-use crate::mirror::endpoint::link::{Command, Reply, command, reply_of, text_of};
+use crate::endpoint::Endpoint;
+use crate::endpoint::link::{Command, Reply, command, reply_of, text_of};
 use crate::mirror::model::{Error, LEASE_KEY, MARKER_KEY, Result};
 use bytes::Bytes;
 use larder_client::Value;

@@ -1,8 +1,8 @@
 //! Keeps the target's search indexes equal to those of the source.
 
 use super::Target;
+use crate::endpoint::link::{Command, Reply};
 use crate::indexes::{Channel, Fidelity, Index, Indexes, execute, plan};
-use crate::mirror::endpoint::link::{Command, Reply};
 use crate::mirror::model::{Result, Store};
 
 /// Definitions cannot change in a transaction, so the marker is checked before each change instead. One that arrives

@@ -1,6 +1,6 @@
 //! The value of the marker key, and the rules by which a mirror may take a target.
 
-use crate::mirror::endpoint::{Cursor, Endpoint};
+use crate::endpoint::{Cursor, Endpoint};
 use crate::mirror::model::{Error, Identity, Key, Result, Scope, Store};
 use serde::{Deserialize, Serialize};
 

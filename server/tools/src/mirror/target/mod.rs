@@ -11,10 +11,10 @@ use self::evictions::Evictions;
 use self::fence::Fence;
 use self::marker::{Marker, first_key};
 use self::payload::Dialect;
-use super::endpoint::link::{command, text_of};
-use super::endpoint::{Cursor, Endpoint};
 use super::model::{Definitions, Error, Item, Key, LEASE_KEY, MARKER_KEY, Read, Result, Scope, Sink, Store, Written};
-use crate::import::info;
+use crate::endpoint::info;
+use crate::endpoint::link::{command, text_of};
+use crate::endpoint::{Cursor, Endpoint};
 use crate::indexes::Indexes;
 use bytes::Bytes;
 use std::hash::{BuildHasher, RandomState};
@@ -72,7 +72,7 @@ impl Target {
         let (begun, mut notifier) = (Instant::now(), tokio::task::JoinSet::new());
         notifier.spawn(async move {
             tokio::time::sleep(NOTICE_DELAY).await;
-            eprintln!("{notice}");
+            crate::report_warning(notice);
         });
         loop {
             match target.hold().await {

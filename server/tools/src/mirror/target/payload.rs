@@ -1,6 +1,6 @@
 //! Turns an item into the commands that store it at a given kind of server.
 
-use crate::mirror::endpoint::link::{Command, command};
+use crate::endpoint::link::{Command, command};
 use crate::mirror::model::{Item, Key};
 use bytes::Bytes;
 use larder_protocol::slot_of;

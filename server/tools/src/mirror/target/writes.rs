@@ -2,7 +2,7 @@
 
 use super::Target;
 use super::payload::{self, OVERHEAD_BYTES};
-use crate::mirror::endpoint::link::{Command, Reply, command, is_unavailable};
+use crate::endpoint::link::{Command, Reply, command, is_unavailable};
 use crate::mirror::model::{Error, Item, Key, Result, Scope, Written};
 use bytes::Bytes;
 use larder_client::Value;

@@ -1,12 +1,13 @@
 //! Compares all keys, function libraries and search indexes of two servers.
 
-use super::recheck::{Kind, Mismatch, recheck, retry};
+use super::recheck::{Kind, Mismatch, recheck};
 use super::report::{Findings, Report};
+use crate::endpoint::Endpoint;
 use crate::import::released;
-use crate::mirror::endpoint::Endpoint;
 use crate::mirror::equality::{Equality, Tolerance, digest};
 use crate::mirror::model::{Error, Key, Read, Result, Scope, Store};
 use crate::operator::Progress;
+use crate::replies::retry;
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::Value;
@@ -17,8 +18,6 @@ use std::time::Duration;
 const SUSPECTS_MAX: usize = 10_000;
 /// How often the comparison starts again because a server may have lost keys.
 const RESTARTS_MAX: usize = 2;
-/// Keys in one request.
-const READ_KEYS_MAX: usize = 500;
 
 /// The two sides, and the terms on which they are compared.
 pub(super) struct Pair<'a> {
@@ -89,10 +88,10 @@ impl Pair<'_> {
     async fn look(&mut self, mut keys: Vec<Key>, report: &mut Report) -> Result<Vec<Mismatch<Key>>> {
         let mut found = Vec::new();
         while !keys.is_empty() {
-            let originals = read_some(self.source, &mut keys).await?;
+            let originals = self.source.read_some(&mut keys).await?;
             let mut rest: Vec<Key> = originals.keys().cloned().collect();
             while !rest.is_empty() {
-                let copies = read_some(self.target, &mut rest).await?;
+                let copies = self.target.read_some(&mut rest).await?;
                 let equality = Equality { tolerance: self.tolerance, now_ms: clock::unix_ms() };
                 for (key, copy) in &copies {
                     let reads = [&originals[key], copy];
@@ -156,21 +155,6 @@ impl Pair<'_> {
         // An application outside the scope may have libraries, too.
         Ok(differing.filter(|one| one.kind != Kind::Extra || *self.scope == Scope::default()).collect())
     }
-}
-
-/// Reads at least one of the keys, and removes those that it has read.
-pub(super) async fn read_some(side: &mut Endpoint, keys: &mut Vec<Key>) -> Result<BTreeMap<Key, Read>> {
-    let batch = keys.split_off(keys.len().saturating_sub(READ_KEYS_MAX));
-    let unavailable = Error::Transient(format!("{side}: the key {} is unavailable", batch[0]));
-    let reads = retry(async || match side.read(&batch).await? {
-        reads if reads.iter().any(|read| *read != Read::Deferred) => Ok(reads),
-        _ => Err(unavailable.clone()),
-    })
-    .await?;
-    let (deferred, read): (BTreeMap<_, _>, _) =
-        batch.into_iter().zip(reads).partition(|(_, read)| *read == Read::Deferred);
-    keys.extend(deferred.into_keys());
-    Ok(read)
 }
 
 fn count(reads: [&Read; 2], report: &mut Report) {

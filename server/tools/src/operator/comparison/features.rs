@@ -1,10 +1,10 @@
 //! Finds what another server uses and Larder lacks: commands, modules and options of search indexes.
 
-use super::recheck::retry;
-use crate::import::{Direct, Server, info, survey};
+use crate::endpoint::{Endpoint, info};
+use crate::import::{Server, survey};
 use crate::mirror::model::{Error, Result};
-use crate::replies::is_transient;
-use crate::say;
+use crate::replies::{is_transient, retry};
+use crate::{report_warning, say};
 use larder_client::Value;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,17 +60,17 @@ impl Unsupported {
                 let mut connection = server.connect_plainly().await?;
                 let calls = info::section(&mut connection, "commandstats").await?;
                 let modules = info::section(&mut connection, "modules").await?;
-                let data = survey::module_data(server, |text| eprintln!("warning: {text}")).await?;
+                let data = survey::module_data(server, |text| report_warning(format!("warning: {text}"))).await?;
                 Ok((calls + &modules, data))
             };
             let (text, data) = retry(async || ask().await.map_err(|error| error_at(server, &error))).await?;
             if !text.contains("cmdstat_") {
-                eprintln!("warning: {} does not report which commands it has run", server.address);
+                report_warning(format!("warning: {} does not report which commands it has run", server.address));
             }
             found.add(&text, |name| known.contains_key(name));
             found.module_data.extend(data.iter().map(ToString::to_string));
         }
-        for index in retry(async || Direct::list_all(servers).await).await?.all {
+        for index in retry(async || Endpoint::indexes_of_all(servers).await).await?.all {
             found.module_data.extend(index.obstacle().map(|reason| format!("search index {index} ({reason})")));
         }
         Ok(found)

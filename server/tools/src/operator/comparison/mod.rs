@@ -1,23 +1,24 @@
-//! `larder compare`, and the comparison at the end of a mirror. Neither writes to a server.
+//! `larder compare`, and the comparisons at the end of a mirror and an import. None writes to a server.
 
 mod data;
 mod features;
 mod reads;
 mod recheck;
 mod report;
+pub(super) mod sampling;
 
-use super::mirror::{origin_of, scope_of};
+use super::url::{origin_of, scope_of};
 use super::{Progress, Remote};
+use crate::endpoint::Endpoint;
 use crate::import::{ADVICE, HOLDING, Origin, RELEASING};
 use crate::mirror::copier;
-use crate::mirror::endpoint::Endpoint;
 use crate::mirror::equality::Tolerance;
 use crate::mirror::model::{Result, Scope};
+use crate::replies::retry;
 use crate::{Outcome, failed};
 use clap::ArgMatches;
 use data::Pair;
 use features::Unsupported;
-use recheck::retry;
 use report::Report;
 use std::time::Duration;
 
@@ -53,6 +54,8 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     if report.different() > 0 {
         let hint = if report.saw_writes { ". Writes are going on; if one side lags, raise --max-lag" } else { "" };
         Err(failed(format!("{source} and {target} differ{hint}")))
+    } else if let Some(reason) = source.staleness() {
+        Err(failed(format!("{reason}, so it may lack writes. Compare with the primary")))
     } else if report.ttls_on_hold && !may_hold_ttls {
         Err(failed(format!("TTLs at {target} are on hold, and no import is running. {ADVICE}")))
     } else if report.unsupported.as_ref().is_some_and(Unsupported::affects_applications) {

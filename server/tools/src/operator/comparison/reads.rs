@@ -1,12 +1,13 @@
 //! `larder compare --reads`: samples a server's reads by MONITOR, and then sends them to both sides.
 
-use super::data::{Pair, read_some};
+use super::data::Pair;
 use super::features::{command_entries, error_at};
-use super::recheck::{Kind, Mismatch, recheck, retry};
+use super::recheck::{Kind, Mismatch, recheck};
 use super::report::Replies;
 use crate::import::Server;
 use crate::mirror::equality::{digest, flatten, is_similar_document, same_number};
 use crate::mirror::model::{Error, Key, Read, Result};
+use crate::replies::retry;
 use bytes::Bytes;
 use larder_client::{CommandTable, Value};
 use larder_commands::generic::hyperloglog_registers;
@@ -189,7 +190,7 @@ async fn has_excluded_key(pair: &mut Pair<'_>, call: &Call) -> Result<bool> {
     for side in [&mut *pair.source, &mut *pair.target] {
         let mut rest = keys.clone();
         while side.is_larder() && !is_excluded && !rest.is_empty() {
-            is_excluded = read_some(side, &mut rest).await?.values().any(|read| *read == Read::Omitted);
+            is_excluded = side.read_some(&mut rest).await?.values().any(|read| *read == Read::Omitted);
         }
     }
     Ok(is_excluded)

@@ -3,7 +3,7 @@
 //! A mismatch is a difference if neither side changes for the longest lag, or one side for three times as long: a write
 //! would have arrived by then, in either direction. What changes on both sides all the time cannot be decided.
 
-use crate::mirror::model::{Error, Result};
+use crate::mirror::model::Result;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,9 +15,6 @@ const ROUNDS: u32 = 10;
 const ROUNDS_IF_WRITTEN: u32 = 3 * ROUNDS;
 /// While mismatches disappear, a backlog is being copied, and the wait is prolonged up to this.
 const ROUNDS_MAX: u32 = 5 * ROUNDS;
-/// How long a server may be unavailable, and the pause between attempts.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// How the target differs from the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -94,17 +91,6 @@ pub(super) async fn recheck<T: Ord + Clone>(
         sleep(begun.elapsed().max(max_lag / ROUNDS)).await;
     }
     Ok(verdicts)
-}
-
-/// Repeats a call while its errors are transient, for a limited time.
-pub(super) async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let begun = Instant::now();
-    loop {
-        match call().await {
-            Err(Error::Transient(_)) if begun.elapsed() < RETRY_TIMEOUT => sleep(RETRY_PAUSE).await,
-            result => return result,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
 //! Verifies an import against its source: key counts, and a sample of values.
 //!
-//! Unlike `comparison`, it reads a running source by the commands of each type. An import by PSYNC thus needs no
-//! permission for DUMP, and a large collection does not prolong the pause of a switch-over.
+//! Unlike `data`, it reads a running source by the commands of each type. An import by PSYNC thus needs no permission
+//! for DUMP, and a large collection does not prolong the pause of a switch-over.
 
-use super::remote_keys::libraries;
-use crate::import::info::{self, Database};
+use crate::endpoint::Endpoint;
+use crate::endpoint::info::Database;
 use crate::import::{Sample, SampledKey, Server};
 use crate::mirror::equality::{flatten, is_same, is_similar_document, same_number};
-use crate::mirror::model::Item;
-use crate::{ExitError, failed, unreachable};
+use crate::mirror::model::{Item, Key, Result, Store};
+use crate::replies::{Command, command, text_of};
 use larder_base::clock;
-use larder_client::{Connection, Value};
+use larder_client::Value;
 use larder_commands::generic::hyperloglog_registers;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,11 +28,9 @@ const RECOUNT_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of differing keys that are named.
 const NAMED_MAX: usize = 10;
 
-type Result<T> = std::result::Result<T, ExitError>;
-
 /// How many keys a database has on both servers.
-pub(super) struct Count {
-    number: u64,
+pub(in crate::operator) struct Count {
+    number: u16,
     pub here: u64,
     there: u64,
     /// How many of them have a deadline, here and there. A node that lacks some partitions only estimates that.
@@ -41,7 +39,7 @@ pub(super) struct Count {
 
 /// The result of a comparison.
 #[derive(Default)]
-pub(super) struct Comparison {
+pub(in crate::operator) struct Comparison {
     pub counts: Vec<Count>,
     /// How many values were compared.
     pub values: usize,
@@ -53,7 +51,7 @@ pub(super) struct Comparison {
 
 impl Count {
     /// Sums database `number` over the databases of the node and of all sources.
-    fn of<'a>(number: u64, here: &[Database], there: impl IntoIterator<Item = &'a Database>) -> Self {
+    fn of<'a>(number: u16, here: &[Database], there: impl IntoIterator<Item = &'a Database>) -> Self {
         let our = here.iter().find(|one| one.number == number).copied().unwrap_or_default();
         let theirs = there.into_iter().filter(|one| one.number == number);
         let (keys, expiring) = theirs.fold((0, 0), |(keys, expiring), one| (keys + one.keys, expiring + one.expiring));
@@ -72,11 +70,10 @@ impl Count {
 }
 
 impl Comparison {
-    fn note(&mut self, database: u64, key: &[u8], is_same: bool) {
+    fn note(&mut self, key: &Key, is_same: bool) {
         self.values += 1;
         if !is_same {
-            let place = if database == 0 { String::new() } else { format!(" in database {database}") };
-            self.different.push(format!("{}{place}", key.escape_ascii()));
+            self.different.push(key.to_string());
         }
     }
 
@@ -107,98 +104,94 @@ impl Comparison {
     }
 }
 
-/// The databases of a server that have keys.
-pub(super) async fn databases(connection: &mut Connection) -> Result<Vec<Database>> {
-    info::databases_without_markers(connection).await.map_err(failed)
-}
-
-/// The replication offset of a server.
-pub(super) async fn offset(source: &Server) -> Result<u64> {
-    let mut connection = source.connect().await.map_err(unreachable)?;
-    let text = info::section(&mut connection, "replication").await.map_err(failed)?;
-    let offset = info::field(&text, "master_repl_offset");
-    offset.ok_or_else(|| failed(format!("{} does not report its replication offset", source.address)))
-}
-
 /// Compares a node with the servers that its items came from, or `only` one of their databases.
-pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) -> Result<Comparison> {
-    let mut here = target.connect_plainly().await.map_err(unreachable)?;
-    let mut compared = Comparison::default();
-    let (mut theirs, mut their_libraries) = (Vec::new(), BTreeSet::new());
-    for source in sources {
-        let mut there = source.connect_plainly().await.map_err(unreachable)?;
+pub(in crate::operator) async fn with_servers(
+    servers: &[Server],
+    target: &Server,
+    only: Option<u16>,
+) -> Result<Comparison> {
+    let (here, mut compared) = (&mut Endpoint::direct(target.clone()).await?, Comparison::default());
+    let (mut sources, mut their_libraries) = (Vec::new(), BTreeSet::new());
+    for server in servers {
+        let mut source = Endpoint::direct(server.clone()).await?;
         // A user who may not list functions can still have keys compared.
-        their_libraries.extend(libraries(&mut there).await.unwrap_or_default());
-        theirs.push((databases(&mut there).await?, there));
+        their_libraries.extend(source.libraries().await.unwrap_or_default());
+        sources.push(source);
     }
-    if let Ok(ours) = libraries(&mut here).await {
+    if let Ok(ours) = here.libraries().await {
         compared.libraries_missing = their_libraries.iter().filter(|code| !ours.contains(code)).count();
     }
-    let ours = databases(&mut here).await?;
-    let all = theirs.iter().flat_map(|(databases, _)| databases).chain(&ours);
-    let numbers: BTreeSet<u64> = all.map(|database| database.number).collect();
+    let (ours, theirs) = (here.databases_without_markers().await?, databases(&mut sources).await?);
+    let numbers: BTreeSet<u16> = theirs.iter().chain(&ours).map(|database| database.number).collect();
     for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {
-        let select: [&[u8]; 2] = [b"SELECT", &number.to_string().into_bytes()];
-        here.call(&select).await.map_err(failed)?;
-        for (databases, there) in &mut theirs {
-            if !databases.iter().any(|one| one.number == number) {
-                continue;
-            }
-            there.call(&select).await.map_err(failed)?;
-            for key in sample(there, SAMPLE.div_ceil(sources.len())).await? {
+        for database in theirs.iter().filter(|database| database.number == number) {
+            let there = &mut sources[database.shard];
+            for key in sample(there, number, SAMPLE.div_ceil(servers.len())).await? {
                 let mut is_same = false;
                 // The key, or some of its fields, may expire between the two reads.
                 for _ in 0..ATTEMPTS {
-                    is_same = is_same || value(there, &key).await? == value(&mut here, &key).await?;
+                    is_same = is_same || value(there, &key).await? == value(here, &key).await?;
                 }
-                compared.note(number, &key, is_same);
+                compared.note(&key, is_same);
             }
         }
-        let mut count = Count::of(number, &ours, theirs.iter().flat_map(|(databases, _)| databases));
+        let mut count = Count::of(number, &ours, &theirs);
         // A node does not count keys and TTLs at the same instant, so its numbers may disagree while keys expire.
         for _ in 1..ATTEMPTS {
             if !count.is_wrong() {
                 break;
             }
             tokio::time::sleep(RECOUNT_PAUSE).await;
-            let mut there = Vec::new();
-            for (_, connection) in &mut theirs {
-                there.extend(databases(connection).await?);
-            }
-            count = Count::of(number, &databases(&mut here).await?, &there);
+            count = Count::of(number, &here.databases_without_markers().await?, &databases(&mut sources).await?);
         }
         compared.counts.push(count);
     }
     Ok(compared)
 }
 
+/// The databases of all sources, each of which is a shard.
+async fn databases(sources: &mut [Endpoint]) -> Result<Vec<Database>> {
+    let mut all = Vec::new();
+    for (shard, source) in sources.iter_mut().enumerate() {
+        all.extend(source.databases_without_markers().await?.into_iter().map(|it| Database { shard, ..it }));
+    }
+    Ok(all)
+}
+
 /// Compares a node with a sample of the imported file.
-pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Comparison> {
-    let mut here = target.connect_plainly().await.map_err(unreachable)?;
-    let mut compared = Comparison::default();
+pub(in crate::operator) async fn with_file(sample: Sample, target: &Server) -> Result<Comparison> {
+    let (here, mut compared) = (&mut Endpoint::direct(target.clone()).await?, Comparison::default());
     for (number, items) in sample.into_databases() {
-        here.call(&[b"SELECT", number.to_string().as_bytes()]).await.map_err(failed)?;
         for SampledKey { key, deadline_ms, payload } in items {
-            let found = here.call(&[b"DUMP", &key]).await.map_err(failed)?;
-            let its_deadline_ms = here.call(&[b"PEXPIRETIME", &key]).await.map_err(failed)?.as_i64();
+            let key = Key::new(number as u16, &key);
+            let [found, expiry] =
+                ask(here, &key, [command!["DUMP", key.name], command!["PEXPIRETIME", key.name]]).await?;
             // The clocks may differ.
             let soon_ms = clock::unix_ms() + DEADLINE_MS as u64;
             let item = |payload| Item { payload, ..Item::default() };
             let is_same = is_same(Some(&item(payload.into())), found.as_bytes().cloned().map(item).as_ref(), soon_ms);
-            let has_deadline =
-                its_deadline_ms == Some(deadline_ms.map_or(-1, |ms| ms as i64)) || found.as_bytes().is_none();
+            let has_deadline = expiry.as_i64() == Some(deadline_ms.map_or(-1, |ms| ms as i64)) || found.is_null();
             if deadline_ms.is_none_or(|deadline_ms| deadline_ms > soon_ms) {
-                compared.note(number, &key, is_same && has_deadline);
+                compared.note(&key, is_same && has_deadline);
             }
         }
     }
     Ok(compared)
 }
 
-async fn sample(connection: &mut Connection, count: usize) -> Result<BTreeSet<Vec<u8>>> {
-    let replies = connection.pipeline(&vec![["RANDOMKEY"]; count]).await;
-    let key = |reply: std::result::Result<Value, _>| Some(reply.ok()?.as_bytes()?.to_vec());
-    Ok(replies.into_iter().filter_map(key).filter(|key| !crate::import::markers::is_mirror_key(key)).collect())
+/// Sends commands to the database of a key. An error reply is a failure.
+async fn ask<const N: usize>(server: &mut Endpoint, key: &Key, commands: [Command; N]) -> Result<[Value; N]> {
+    let mut values = [const { Value::Null }; N];
+    for (value, reply) in values.iter_mut().zip(server.send_to(key.database, commands.into()).await?) {
+        *value = server.require(reply)?;
+    }
+    Ok(values)
+}
+
+async fn sample(server: &mut Endpoint, database: u16, count: usize) -> Result<BTreeSet<Key>> {
+    let replies = server.send_to(database, vec![command!["RANDOMKEY"]; count]).await?;
+    let keys = replies.iter().flatten().filter_map(Value::as_bytes).map(|name| Key::new(database, name));
+    Ok(keys.filter(|key| !key.is_reserved()).collect())
 }
 
 /// A key's value and TTL in comparable form.
@@ -224,26 +217,27 @@ impl PartialEq for KeyContent {
     }
 }
 
-async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyContent>> {
-    let kind = connection.call(&[b"TYPE", key]).await.map_err(failed)?.as_str().unwrap_or_default().to_string();
-    let (length, content): (&[u8], &[&[u8]]) = match kind.as_str() {
-        "string" => (b"STRLEN", &[b"GETRANGE", key, b"0", b"99999"]),
-        "list" => (b"LLEN", &[b"LRANGE", key, b"0", b"999"]),
-        "hash" => (b"HLEN", &[b"HGETALL", key]),
-        "set" => (b"SCARD", &[b"SMEMBERS", key]),
-        "zset" => (b"ZCARD", &[b"ZRANGE", key, b"0", b"999", b"WITHSCORES"]),
-        "stream" => (b"XLEN", &[b"XRANGE", key, b"-", b"+", b"COUNT", b"1000"]),
-        "ReJSON-RL" => (b"EXISTS", &[b"JSON.GET", key]),
-        "MBbloom--" => (b"BF.CARD", &[b"BF.INFO", key, b"CAPACITY"]),
+async fn value(server: &mut Endpoint, key: &Key) -> Result<Option<KeyContent>> {
+    let name = &key.name;
+    let kind = text_of(&ask(server, key, [command!["TYPE", name]]).await?[0]);
+    let (length, content) = match kind.as_str() {
+        "string" => ("STRLEN", command!["GETRANGE", name, "0", "99999"]),
+        "list" => ("LLEN", command!["LRANGE", name, "0", "999"]),
+        "hash" => ("HLEN", command!["HGETALL", name]),
+        "set" => ("SCARD", command!["SMEMBERS", name]),
+        "zset" => ("ZCARD", command!["ZRANGE", name, "0", "999", "WITHSCORES"]),
+        "stream" => ("XLEN", command!["XRANGE", name, "-", "+", "COUNT", "1000"]),
+        "ReJSON-RL" => ("EXISTS", command!["JSON.GET", name]),
+        "MBbloom--" => ("BF.CARD", command!["BF.INFO", name, "CAPACITY"]),
         // The key is gone, or has the type of another module.
         _ => return Ok(None),
     };
-    let mut length = connection.call(&[length, key]).await.map_err(failed)?.as_i64().unwrap_or_default();
-    let left_ms = connection.call(&[b"PTTL", key]).await.map_err(failed)?.as_i64().unwrap_or_default();
+    let numbers = ask(server, key, [command![length, name], command!["PTTL", name]]).await?;
+    let [mut length, left_ms] = numbers.map(|number| number.as_i64().unwrap_or_default());
     let is_unordered = matches!(kind.as_str(), "hash" | "set");
     let mut elements = Vec::new();
     if !is_unordered || length <= ELEMENTS_MAX {
-        flatten(&connection.call(content).await.map_err(failed)?, &mut elements);
+        flatten(&ask(server, key, [content]).await?[0], &mut elements);
     }
     if kind == "hash" && !elements.is_empty() {
         // Some servers count fields that have expired until they remove them.
@@ -272,7 +266,7 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyCont
         }
     }
     if kind == "stream" {
-        let groups = connection.call(&[b"XINFO", b"GROUPS", key]).await.ok();
+        let groups = server.send_to(key.database, vec![command!["XINFO", "GROUPS", name]]).await?.remove(0).ok();
         for group in groups.as_ref().and_then(Value::as_slice).unwrap_or_default() {
             // The first four fields are the same in all versions: name, consumers, pending entries and last id. The
             // number of consumers is left out, since entries that XNACK has released may have one of their own.

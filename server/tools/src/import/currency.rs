@@ -1,0 +1,138 @@
+//! Decides whether a replication stream is current. Offsets count only within one replication history, and those of a
+//! replica only while it hears from its primary.
+
+use super::Server;
+use super::link::ReplicationOffset;
+use super::status::{Phase, Status, Stream};
+use crate::endpoint::info;
+use crate::{ExitError, Outcome, failed, unreachable};
+use larder_client::{Address, Connection, Error};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+const WATCH_PERIOD: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// How long the last writes may stall. A primary pings its replicas every ten seconds.
+const STALL_MAX: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest chain of replicas that is followed to its primary.
+const HOPS_MAX: usize = 8;
+
+/// What a server says about its replication.
+struct Replication {
+    place: ReplicationOffset,
+    /// Its primary, if it is a replica.
+    upstream: Option<Address>,
+}
+
+fn cut_off(text: &str) -> Option<String> {
+    let link = info::field::<String>(text, "master_link_status")?;
+    (link != "up").then(|| "it is a replica that is cut off from its primary".to_owned())
+}
+
+impl Replication {
+    async fn of(server: &Server) -> Result<Self, ExitError> {
+        let mut connection = server.connect_plainly().await.map_err(unreachable)?;
+        let text = info::section(&mut connection, "default").await.map_err(failed)?;
+        cut_off(&text).map_or(Ok(()), |reason| Err(failed(reason)))?;
+        // Before Redis 4, the run id names the history.
+        let history = info::field(&text, "master_replid").or_else(|| info::field(&text, "run_id"));
+        let place = history.zip(info::field(&text, "master_repl_offset"));
+        let (history, offset) = place.ok_or_else(|| failed("it does not report its replication offset"))?;
+        let upstream = info::field::<String>(&text, "master_host").zip(info::field(&text, "master_port"));
+        Ok(Self { place: ReplicationOffset { history, offset }, upstream: upstream.map(|it| Address::new(it.0, it.1)) })
+    }
+}
+
+/// Ends with the reason once `source` is no longer the stream's primary. Meanwhile it records whether it is cut off.
+pub(super) async fn until_replaced(stream: &Stream, source: &Server) -> String {
+    let (mut connection, mut may_ask) = (None::<Connection>, true);
+    while stream.primary.locate().await.address == source.address {
+        if may_ask {
+            let asked = async {
+                let open = match connection.take() {
+                    Some(open) => open,
+                    None => source.connect_plainly().await?,
+                };
+                info::section(connection.insert(open), "replication").await
+            };
+            match asked.await {
+                Ok(text) => *stream.trouble.lock() = cut_off(&text),
+                Err(Error::Reply(reason)) if !crate::replies::is_transient(&reason) => may_ask = false,
+                Err(_) => connection = None,
+            }
+        }
+        sleep(WATCH_PERIOD).await;
+    }
+    format!("{} is no longer the primary", source.address)
+}
+
+/// A place in the history of `source` that is behind all writes that were acknowledged by now.
+async fn goal(mut source: Server) -> Result<ReplicationOffset, ExitError> {
+    let mut state = Replication::of(&source).await?;
+    for _ in 0..HOPS_MAX {
+        let Some(upstream) = state.upstream.clone().map(|address| source.at(address)) else { return Ok(state.place) };
+        match timeout(CONNECT_TIMEOUT, Replication::of(&upstream)).await {
+            Ok(Ok(next)) if next.place.history == state.place.history => (source, state) = (upstream, next),
+            _ => break,
+        }
+    }
+    // The primary cannot be asked from here. What it sends next shows that the replica's link is alive.
+    let begun = Instant::now();
+    while begun.elapsed() < STALL_MAX {
+        sleep(WATCH_PERIOD / 4).await;
+        let now = Replication::of(&source).await?.place;
+        if now != state.place {
+            return Ok(now);
+        }
+    }
+    Err(failed("it is a replica that hears nothing from its primary"))
+}
+
+impl Status {
+    /// Waits until all writes that the primaries have acknowledged by now are applied. If one does not say how far it
+    /// is, this waits for what was received, and then fails.
+    pub async fn catch_up(&self) -> Outcome {
+        let mut outcome = Ok(());
+        for stream in self.streams() {
+            let found = match stream.primary.confirm().await {
+                Some(source) => goal(source).await,
+                None => Err(unreachable("its Sentinel or cluster does not say whether it is still the primary")),
+            };
+            let address = stream.primary.server().address;
+            let missing = |error: ExitError| {
+                error.failure.because(format!("{address}: {error}. Its last writes may be missing here"))
+            };
+            let goal = found.unwrap_or_else(|error| {
+                outcome = Err(missing(error));
+                ReplicationOffset {
+                    history: stream.history.lock().clone(),
+                    offset: stream.received.load(Ordering::Relaxed),
+                }
+            });
+            self.until_applied(&stream, &goal).await.map_err(|reason| missing(failed(reason)))?;
+        }
+        outcome
+    }
+
+    async fn until_applied(&self, stream: &Arc<Stream>, goal: &ReplicationOffset) -> Result<(), String> {
+        let (mut last, mut moved) = (None, Instant::now());
+        while moved.elapsed() < STALL_MAX {
+            if self.phase() != Phase::Following || !self.streams().iter().any(|one| Arc::ptr_eq(one, stream)) {
+                return Err("a new full sync has started".into());
+            }
+            let applied = (*stream.history.lock() == goal.history).then(|| stream.repeated.load(Ordering::Relaxed));
+            if applied >= Some(goal.offset) {
+                return Ok(());
+            }
+            if std::mem::replace(&mut last, applied) != applied {
+                moved = Instant::now();
+            }
+            sleep(POLL_PERIOD).await;
+        }
+        let silence = if last.is_some() { "it sends nothing" } else { "it has another replication history" };
+        Err(self.trouble().unwrap_or_else(|| silence.into()))
+    }
+}
