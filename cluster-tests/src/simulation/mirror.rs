@@ -18,7 +18,7 @@ use larder_client::Value as Reply;
 use larder_tools::mirror::copier::Mirror;
 use larder_tools::mirror::equality::is_same;
 use larder_tools::mirror::model::{
-    Changes, Definitions, Error, Feed, Identity, Item, Key, Read, Result, Scope, Sink, Store, Written,
+    Changes, Contact, Definitions, Error, Feed, Health, Identity, Item, Key, Read, Result, Scope, Sink, Store, Written,
 };
 use larder_tools::mirror::wire;
 use openraft::AsyncRuntime;
@@ -115,10 +115,10 @@ async fn supervise(cluster: Arc<Cluster>, shared: Arc<Shared>, seed: u64, at_res
     loop {
         let losses = cluster.metadata.latest_state().losses();
         let identity = Identity { id: "09".repeat(20), losses };
-        let [mut feed, mut source, mut reader] = [1, 2, 3].map(|number| Source {
+        let [mut feed, mut source, mut reader, mut large] = [1, 2, 3, 5].map(|number| Source {
             cluster,
             line: None,
-            stream: Stream::new(stream.below(u64::MAX), number),
+            stream: Stream::new(if number < 5 { stream.below(u64::MAX) } else { 0 }, number),
             cursor: wire::Cursor::new(identity.clone()),
             identity: identity.clone(),
         });
@@ -137,7 +137,7 @@ async fn supervise(cluster: Arc<Cluster>, shared: Arc<Shared>, seed: u64, at_res
         };
         tokio::select! {
             biased;
-            reason = mirror.run(&mut feed, &mut source, &mut target) => assert!(reason.contains("partition loss"), "{reason}"),
+            reason = mirror.run(&mut feed, [&mut source, &mut large], &mut target) => assert!(reason.contains("partition loss"), "{reason}"),
             is_done = watching => if is_done { return },
         }
         cluster.network.judge.note(|| "the mirror restarts".into());
@@ -313,7 +313,7 @@ impl Sink for Target<'_> {
         Ok(Vec::new())
     }
 
-    async fn keep_alive(&mut self) -> Result<u64> {
-        Ok(0)
+    async fn keep_alive(&mut self, _: Contact) -> Result<Health> {
+        Ok(Health::default())
     }
 }

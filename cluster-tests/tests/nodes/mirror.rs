@@ -1,5 +1,8 @@
 //! `larder export URL --follow` from the source's side: its changes, its failures and its permissions.
 
+mod large_values;
+mod way_back;
+
 use cluster_tests::process::{
     Client, Cluster, NO_COMPRESSION, Node, NodeOptions, RedisServer, Value, larder_binary, leave_out, wait_until,
 };
@@ -167,7 +170,7 @@ fn content(address: SocketAddr) -> BTreeMap<String, String> {
     for database in 0..3 {
         client.words(&format!("SELECT {database}")).unwrap();
         for key in client.words("KEYS *").unwrap().elements().iter().map(Value::text) {
-            if key != MARKER && key != LEASE {
+            if !key.contains("larder:mirror") {
                 found.insert(format!("{database}/{key}"), describe(&mut client, &key));
             }
         }
@@ -326,7 +329,10 @@ fn a_standby_follows_a_single_node_until_it_is_promoted() {
     assert_ends(Mirror::begin(target, source, &["--replace"]).wait_exit(), 1, "mirror");
     assert_eq!(run(source, &format!("EXISTS {MARKER} {LEASE}")), Value::Integer(0));
 
-    run(target, &format!("DEL {MARKER}; SET owner standby"));
+    assert_ends(Mirror::spawn(target, &["status"]).wait_exit(), 0, "standby of");
+    assert_ends(Mirror::spawn(target, &["promote"]).wait_exit(), 0, "is the primary now");
+    assert_ends(Mirror::spawn(target, &["promote"]).wait_exit(), 1, "promoted already");
+    run(target, "SET owner standby");
     run(source, "SET owner source");
     assert_ends(mirror.wait_exit(), 1, "");
     assert_ends(Mirror::begin(source, target, &[]).wait_exit(), 1, "--replace");
@@ -386,7 +392,7 @@ fn a_mirror_resumes_after_its_own_end_but_not_after_a_loss_at_the_source() {
         assert_eq!(mirror.wait_exit().0, code);
         run(source, &format!("DEL key:{number}; APPEND key:9 x; SET new:{number} x"));
         // Saves the wait for the lease of a killed mirror to expire.
-        run(target, &format!("PEXPIRE {LEASE} 500"));
+        run(target, &format!("PEXPIRE {LEASE} 500; CONFIG RESETSTAT"));
         mirror = Mirror::start(source, target, &[]);
         assert_eq!(content(target), content(source));
     }

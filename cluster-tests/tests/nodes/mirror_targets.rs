@@ -6,7 +6,7 @@ use larder_client::Options;
 use larder_tools::endpoint::{Cursor, Endpoint};
 use larder_tools::import::{Origin, Server};
 use larder_tools::mirror::model::{
-    Error, Identity, Item, Key, LEASE_KEY, MARKER_KEY, Read, Scope, Sink, Store, Written,
+    Contact, Error, Identity, Item, Key, LEASE_KEY, MARKER_KEY, Read, Scope, Sink, Store, Written,
 };
 use larder_tools::mirror::target::{Claim, Target};
 use std::io::{Read as _, Write as _};
@@ -38,6 +38,12 @@ fn ask(address: SocketAddr, words: &str) -> Value {
     Client::connect(address, TIMEOUT).unwrap().words(words).unwrap()
 }
 
+/// Saves the wait for a lease to expire, without a write that the next mirror could find.
+fn end_lease(address: SocketAddr) {
+    ask(address, &format!("DEL {LEASE_KEY}"));
+    ask(address, "CONFIG RESETSTAT");
+}
+
 async fn connect(address: SocketAddr) -> Endpoint {
     let server = Server { address: address.to_string().parse().unwrap(), options: Options::default(), tls: None };
     settled!(Endpoint::connect(Origin { server: server.clone(), master_name: None })).unwrap()
@@ -46,6 +52,7 @@ async fn connect(address: SocketAddr) -> Endpoint {
 fn plain() -> Claim {
     Claim {
         source: Identity { id: "a".into(), losses: 0 },
+        source_uptime: None,
         scope: Scope::default(),
         replace: false,
         accept_loss: false,
@@ -124,7 +131,7 @@ async fn check_fencing(server: SocketAddr) {
     });
     assert_eq!(ask(server, "GET k").text(), "newer");
 
-    ask(server, &format!("DEL {LEASE_KEY}"));
+    end_lease(server);
     let mut successor = claim(server, plain()).await.unwrap();
     assert_eq!(set(&mut successor, "k", "newest").await, Ok(Written::Done));
     assert_fatal(set(&mut target, "k", "former").await, "another mirror");
@@ -145,7 +152,7 @@ async fn larder_ignores_them_too_and_may_lose_the_node_in_use() {
     let addresses = cluster.addresses();
     ask(addresses[0], "LARDER KEYS SPREAD");
     check_fencing(addresses[0]).await;
-    ask(addresses[0], &format!("DEL {LEASE_KEY}"));
+    end_lease(addresses[0]);
     let mut target = claim(addresses[0], plain()).await.unwrap();
     cluster[0].kill();
     assert_eq!(set(&mut target, "k", "after").await, Ok(Written::Done));
@@ -169,7 +176,7 @@ async fn nothing_is_overwritten_unasked() {
     let mut target = claim(at, plain()).await.unwrap();
     tokio::select! {
         second = claim(at, plain()) => assert_fatal(second, "another mirror"),
-        () = async { while target.keep_alive().await.is_ok() {} } => panic!("the lease was lost"),
+        () = async { while target.keep_alive(Contact::default()).await.is_ok() {} } => panic!("the lease was lost"),
     }
     ask(at, "FLUSHALL");
     assert!(matches!(set(&mut target, "k", "1").await, Err(Error::Reset(_))));
@@ -177,6 +184,32 @@ async fn nothing_is_overwritten_unasked() {
     ask(at, &format!("DEL {MARKER_KEY}"));
     assert_fatal(set(&mut target, "k", "2").await, "promoted");
     assert_eq!(ask(at, "GET k").text(), "1");
+}
+
+#[tokio::test]
+async fn an_absent_source_ends_the_claim_unless_the_counters_show_no_other_write() {
+    let away = |seconds| Contact { absence: Duration::from_secs(seconds), ..Contact::default() };
+    let larder = Cluster::start(3, &[]);
+    let Some(redis) = redis() else { return };
+    let sharded = RedisServer::start(true).unwrap();
+    let servers = [[redis.address(); 2], [sharded.address(); 2], [larder[0].address(), larder[1].address()]];
+    for [at, other] in servers {
+        let mut target = claim(at, plain()).await.unwrap();
+        settled!(target.write(&[string("a", "1"), (key("b"), None)])).unwrap();
+        settled!(target.keep_alive(away(60))).unwrap();
+        target.release(true).await.unwrap();
+        let mut target = claim(at, plain()).await.unwrap();
+        ask(other, "SET theirs 1");
+        assert_fatal(settled!(target.keep_alive(away(2))), "larder promote");
+        target.release(true).await.unwrap();
+        ask(other, "CONFIG RESETSTAT");
+        assert_fatal(claim(at, plain()).await, "larder promote");
+
+        let mut target = claim(at, Claim { replace: true, ..plain() }).await.unwrap();
+        ask(at, "CONFIG RESETSTAT");
+        settled!(target.keep_alive(away(9))).unwrap();
+        assert_fatal(settled!(target.keep_alive(away(10))), "may have written");
+    }
 }
 
 #[tokio::test]

@@ -50,6 +50,7 @@ pub fn subcommands() -> Vec<Command> {
         import(),
         export(),
         compare(),
+        promote(),
         backup(),
         restore(),
         follow(),
@@ -168,6 +169,7 @@ fn import() -> Command {
             "Then replicate the server's writes until Ctrl-C. With --replace, all data in the cluster is \
              deleted first",
         ))
+        .arg(dry_run().requires("follow"))
         .args(url_args())
         .arg(flag("accept-loss", "Without PSYNC: resume although the source may have lost data").requires("follow"))
         .arg(
@@ -185,6 +187,8 @@ fn export() -> Command {
         ))
         .arg(flag("follow", "Keep the server current. Ctrl-C copies the rest and compares; SIGTERM only stops"))
         .arg(flag("replace", "Overwrite a server that is not empty, and delete the keys that only it has"))
+        .arg(dry_run())
+        .arg(flag("protected-only", "Copy only the keys that are protected from eviction, such as those of job queues"))
         .arg(flag("accept-loss", "Go on although this cluster is another than before, or may have lost writes"))
         .arg(text("name", "NAME", "The mirror's name in status and metrics [default: HOST:PORT]").requires("follow"))
         .args(scope_args())
@@ -210,6 +214,19 @@ fn compare() -> Command {
                 .default_value("3")
                 .help("How long a mismatch must last to count, since a mirror or an import may lag"),
         )
+}
+
+fn promote() -> Command {
+    operator("promote")
+        .about(
+            "Make the target of a mirror the primary, also while its source is down: no mirror writes to it afterwards",
+        )
+        .arg(Arg::new("URL").help("The target: redis://[[USER]:PASSWORD@]HOST[:PORT] [default: the cluster of --node]"))
+        .args(url_args())
+}
+
+fn dry_run() -> Arg {
+    flag("dry-run", "Only say how many keys --replace would delete").requires("replace")
 }
 
 fn follow() -> Command {

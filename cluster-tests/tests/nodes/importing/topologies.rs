@@ -78,3 +78,44 @@ fn the_stream_of_a_replica_goes_on_in_its_database() {
     wait_for_number(&mut here, "EXISTS b", 1);
     assert_eq!(number(&mut here, "DBSIZE"), 1);
 }
+
+#[test]
+fn an_import_ends_well_only_if_it_has_the_writes_of_the_present_primary() {
+    let flags = ["--repl-diskless-sync-delay", "0"].map(String::from);
+    let Ok(first) = RedisServer::start_with(false, &flags) else { return leave_out("redis-server") };
+    let (second, sentinel) = (RedisServer::start_with(false, &flags).unwrap(), RedisServer::sentinel().unwrap());
+    let cluster = Cluster::start(1, &[]);
+    let (node, mut watcher) = (cluster[0].address(), sentinel.connect().unwrap());
+    second.replicate(&first).unwrap();
+    let following = ImportProcess::start(second.address(), node, &[]);
+    first.connect().unwrap().words("SET early 1").unwrap();
+    assert_ends(following.switch_over(), 0, "");
+    assert_eq!(number(&mut cluster[0].connect().unwrap(), "EXISTS early"), 1);
+
+    watcher.words(&format!("SENTINEL MONITOR shop 127.0.0.1 {} 1", first.address().port())).unwrap();
+    let following = ImportProcess::start(sentinel.address(), node, &["--replace"]);
+    wait_until("it fails over", TIMEOUT, || {
+        let reply = watcher.words("SENTINEL FAILOVER shop").unwrap();
+        let named = watcher.words("SENTINEL GET-MASTER-ADDR-BY-NAME shop").unwrap().elements()[1].text();
+        (named == second.address().port().to_string()).then_some(()).ok_or(format!("{reply:?}"))
+    });
+    second.connect().unwrap().words("SET late 1").unwrap();
+    let (code, said) = following.switch_over();
+    let has_arrived = number(&mut cluster[0].connect().unwrap(), "EXISTS late") == 1;
+    assert!(code != Some(0) || has_arrived && said.contains("down-after-milliseconds"), "{said}");
+}
+
+#[test]
+fn a_replica_that_is_cut_off_is_not_current() {
+    let flags = ["--repl-diskless-sync-delay", "0"].map(String::from);
+    let Ok(primary) = RedisServer::start_with(false, &flags) else { return leave_out("redis-server") };
+    let (replica, cluster) = (RedisServer::start_with(false, &flags).unwrap(), Cluster::start(1, &[]));
+    let (node, url) = (cluster[0].address(), format!("redis://{}", replica.address()));
+    replica.replicate(&primary).unwrap();
+    let mut following = ImportProcess::start(replica.address(), node, &[]);
+    drop(primary);
+    following.wait_for("cut off");
+    assert_ends(following.switch_over(), 1, "last writes may be missing");
+    assert_ends(import(&url, node, &[]), 1, "cut off");
+    assert_ends(larder(node, &["compare", &url]), 1, "cut off");
+}

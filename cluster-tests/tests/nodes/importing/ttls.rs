@@ -119,3 +119,32 @@ fn a_user_who_may_not_subscribe_restores_ttls_too() {
     assert_ends(following.switch_over(), 0, "");
     assert_eq!(number(&mut here, "PEXPIRETIME login"), LATER_MS);
 }
+
+#[test]
+fn ttls_are_restored_when_the_terminal_hangs_up() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let cluster = Cluster::start(1, &[]);
+    redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
+    // The tests may run under `nohup`.
+    let mut command = Command::new("env");
+    command.arg("--default-signal=HUP").arg(larder_binary()).args(["import", "--follow"]);
+    command.args([format!("redis://{}/0", redis.address()), "--node".into(), cluster[0].address().to_string()]);
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut following = ImportProcess { told: BufReader::new(child.stderr.take().unwrap()).lines(), child };
+    following.wait_for("in step");
+    following.signal("-HUP");
+    following.wait_for("SIGHUP");
+    assert_eq!(following.child.wait().unwrap().code(), Some(1));
+    assert_eq!(number(&mut cluster[0].connect().unwrap(), "PEXPIRETIME login"), LATER_MS);
+}
+
+#[test]
+fn no_error_repeats_a_password() {
+    let cluster = Cluster::start(1, &[]);
+    for source in ["redis://:secret@host/x", "http://me:secret@host", "me:secret@host:6379"] {
+        for command in ["import", "export", "compare", "promote"] {
+            let (code, said) = larder(cluster[0].address(), &[command, source]);
+            assert!(code != Some(0) && !said.contains("secret"), "{command} {source}: {said}");
+        }
+    }
+}

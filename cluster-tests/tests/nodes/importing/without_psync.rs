@@ -43,7 +43,7 @@ fn notifications_are_followed_across_gaps_and_a_restart() {
 
     drop(following);
     // This spares the wait for the lease to expire.
-    run(&mut here, &["DEL {larder:mirror}:lease"]);
+    run(&mut here, &["DEL {larder:mirror}:lease", "CONFIG RESETSTAT"]);
     let following = in_step(source, node);
     (0..30).for_each(|number| write(&mut there, number));
     assert_ends(following.switch_over(), 0, "");

@@ -39,6 +39,8 @@ pub struct Instance {
     pub node_id: String,
     /// Of a Larder that answers LARDER CHANGES.
     pub identity: Option<Identity>,
+    /// Whether it reads large values in slices.
+    pub has_slices: bool,
     /// When the last request that it has answered was sent.
     seen: Instant,
 }
@@ -54,6 +56,11 @@ impl Instance {
 
     pub fn major_version(&self, field: &str) -> Option<u32> {
         self.field::<String>(field)?.split('.').next()?.parse().ok()
+    }
+
+    /// Whether it lacks what came with Redis 7, or does not say.
+    pub fn is_before_redis_7(&self) -> bool {
+        self.major_version("redis_version") < Some(7)
     }
 
     pub fn is_larder(&self) -> bool {
@@ -121,6 +128,7 @@ impl Link {
             command!["CLUSTER", "MYID"],
             command!["CLIENT", "NO-TOUCH", "ON"],
             wire::read_request(&[]),
+            wire::fetch_request(&[]),
         ];
         let seen = Instant::now();
         let replies = transfer(&mut connection, &server.address, &greeting).await?;
@@ -137,7 +145,8 @@ impl Link {
         // Under `cluster-discovery no`, only INFO has the id.
         let node_id = info::field(&general, "node_id").unwrap_or(node_id);
         let identity = replies[4].as_ref().ok().map(|reply| wire::read_reply(reply, 0)).transpose()?.map(|read| read.0);
-        let instance = Instance { server, general, replication, node_id, identity, seen };
+        let instance =
+            Instance { server, general, replication, node_id, identity, has_slices: replies[5].is_ok(), seen };
         Ok(Self { instance, connection })
     }
 

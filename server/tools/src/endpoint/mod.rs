@@ -7,6 +7,7 @@ mod databases;
 mod discovery;
 pub mod info;
 pub(crate) mod link;
+mod slices;
 mod store;
 
 use self::discovery::{Directory, Session};
@@ -25,7 +26,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use store::Cursor;
+pub use store::{Cursor, View};
 
 /// How long a reply may take before the server is probed. Each recent timeout adds as much again.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -38,6 +39,7 @@ pub struct Endpoint {
     instances: Vec<Instance>,
     accepts_replica: bool,
     pin: Option<Identity>,
+    pub view: View,
     /// How many sessions were opened.
     pub(crate) sessions: u64,
     /// Counts the restarts, failovers and losses that were noticed.
@@ -102,6 +104,7 @@ impl Endpoint {
             instances,
             accepts_replica,
             pin: None,
+            view: View::default(),
             sessions: 0,
             generation: 0,
             reported_generation: 0,
@@ -115,7 +118,7 @@ impl Endpoint {
     /// The same servers and pin, with connections of its own.
     pub fn another(&self) -> Self {
         let unpinned = Self::new(Arc::clone(&self.directory), self.instances.clone(), self.accepts_replica);
-        Self { pin: self.pin.clone(), ..unpinned }
+        Self { pin: self.pin.clone(), view: self.view, ..unpinned }
     }
 
     pub fn is_larder(&self) -> bool {
@@ -183,6 +186,10 @@ impl Endpoint {
 
     pub(crate) fn instance(&self) -> &Instance {
         &self.instances[0]
+    }
+
+    pub(crate) fn run_id_of(&self, shard: usize) -> Option<String> {
+        self.instances.get(shard)?.run_id()
     }
 
     pub(crate) fn members(&self) -> Vec<Server> {

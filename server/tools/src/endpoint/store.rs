@@ -1,17 +1,19 @@
 //! Scans and reads the keys, functions and search indexes of an endpoint.
 
 use super::info;
-use super::link::{Command, Reply, command, is_unavailable, reply_of, text_of};
+use super::link::{Command, Instance, Reply, command, is_unavailable, reply_of, text_of};
 use super::{Endpoint, NO_DATABASE, select};
-use crate::import::Server;
+use crate::import::{Server, with_true_times};
 use crate::indexes::{self, Channel, Indexes};
-use crate::mirror::model::{Error, Item, Key, Read, Result, Scope, Store};
+use crate::mirror::equality::Tolerance;
+use crate::mirror::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Update};
 use crate::mirror::wire;
 use crate::replies::{retry, scan_page};
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::Value;
 use larder_protocol::SLOTS;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -23,6 +25,33 @@ const READ_BYTES: i64 = 8 << 20;
 const READ_KEYS_MAX: usize = 500;
 /// The size of a value at a server that refuses MEMORY USAGE.
 const ASSUMED_BYTES: i64 = 32 << 10;
+
+/// How the keys of an endpoint are shown.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct View {
+    /// Whether expiry times that an import has left on hold are shown as the true ones.
+    pub has_true_times: bool,
+    pub omits_unprotected: bool,
+}
+
+impl View {
+    pub(super) fn show(self, read: Read) -> Read {
+        match read {
+            Read::Present(Item { is_protected: false, .. }) | Read::Large { is_protected: false }
+                if self.omits_unprotected =>
+            {
+                Read::Omitted
+            }
+            Read::Present(item) if self.has_true_times => {
+                Read::Present(match with_true_times(item.deadline_ms, &item.payload) {
+                    (deadline_ms, Cow::Owned(payload)) => Item { deadline_ms, payload: payload.into(), ..item },
+                    (deadline_ms, Cow::Borrowed(_)) => Item { deadline_ms, ..item },
+                })
+            }
+            read => read,
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct Cursor {
@@ -69,23 +98,20 @@ impl Store for Endpoint {
         if self.instance().identity.is_none() {
             return self.dump(keys).await;
         }
-        let (mut asked, mut positions) = (Vec::new(), Vec::new());
-        for (position, key) in keys.iter().enumerate() {
-            if self.pin.is_some() || self.has_database(key.database).await? {
-                asked.push(key.clone());
-                positions.push(position);
-            }
-        }
-        let reply = self.exchange_at(0, vec![wire::read_request(&asked)]).await?.remove(0);
-        let (identity, found) = wire::read_reply(&self.require(reply)?, asked.len())?;
-        self.pin.iter().try_for_each(|pin| pin.check(&identity))?;
-        if !found.is_empty() && found.iter().all(|read| *read == Read::Deferred) {
-            // This node may be cut off from the others.
-            self.close();
-        }
-        let mut reads = vec![Read::Absent; keys.len()];
-        positions.into_iter().zip(found).for_each(|(position, read)| reads[position] = read);
-        Ok(reads)
+        self.read_items(keys, self.instance().has_slices).await
+    }
+
+    async fn read_large(&mut self, key: &Key, follows: bool) -> Result<(Read, Option<Base>)> {
+        self.read_in_slices(key, follows).await
+    }
+
+    async fn read_update(&mut self, key: &Key, cursor: u64) -> Result<Option<Update>> {
+        self.read_patch(key, cursor).await
+    }
+
+    /// Before Redis 7, expiry times are read as TTLs, and streams have no counters.
+    fn tolerance(&self) -> Tolerance {
+        if self.instance().is_before_redis_7() { Tolerance::Replayed } else { Tolerance::Exact }
     }
 
     async fn libraries(&mut self) -> Result<Vec<Bytes>> {
@@ -130,7 +156,7 @@ impl Endpoint {
         Ok(union)
     }
 
-    /// Reads at least one of the keys, and removes those that it has read.
+    /// Reads some of the keys, whatever their size, and removes those.
     pub async fn read_some(&mut self, keys: &mut Vec<Key>) -> Result<BTreeMap<Key, Read>> {
         let batch = keys.split_off(keys.len().saturating_sub(READ_KEYS_MAX));
         let unavailable = Error::Transient(format!("{self}: the key {} is unavailable", batch[0]));
@@ -139,10 +165,17 @@ impl Endpoint {
             _ => Err(unavailable.clone()),
         })
         .await?;
-        let (deferred, read): (BTreeMap<_, _>, _) =
-            batch.into_iter().zip(reads).partition(|(_, read)| *read == Read::Deferred);
-        keys.extend(deferred.into_keys());
-        Ok(read)
+        let (mut found, mut has_large) = (BTreeMap::new(), false);
+        for (key, read) in batch.into_iter().zip(reads) {
+            let read = match read {
+                // One at a time bounds the memory.
+                Read::Large { .. } if std::mem::replace(&mut has_large, true) => Read::Deferred,
+                Read::Large { .. } => retry(async || self.read_large(&key, false).await).await?.0,
+                read => read,
+            };
+            if read == Read::Deferred { keys.push(key) } else { drop(found.insert(key, read)) }
+        }
+        Ok(found)
     }
 
     async fn open_for_reading(&mut self) -> Result<()> {
@@ -201,12 +234,33 @@ impl Endpoint {
         Ok(layout)
     }
 
+    /// Reads from the change feed of a Larder.
+    pub(super) async fn read_items(&mut self, keys: &[Key], leaves_large: bool) -> Result<Vec<Read>> {
+        let (mut asked, mut positions) = (Vec::new(), Vec::new());
+        for (position, key) in keys.iter().enumerate() {
+            if self.pin.is_some() || self.has_database(key.database).await? {
+                asked.push(key.clone());
+                positions.push(position);
+            }
+        }
+        let request = if leaves_large { wire::fetch_request(&asked) } else { wire::read_request(&asked) };
+        let reply = self.exchange_at(0, vec![request]).await?.remove(0);
+        let (identity, found) = wire::read_reply(&self.require(reply)?, asked.len())?;
+        self.pin.iter().try_for_each(|pin| pin.check(&identity))?;
+        if !found.is_empty() && found.iter().all(|read| *read == Read::Deferred) {
+            // This node may be cut off from the others.
+            self.close();
+        }
+        let mut reads = vec![Read::Absent; keys.len()];
+        positions.into_iter().zip(found).for_each(|(position, read)| reads[position] = self.view.show(read));
+        Ok(reads)
+    }
+
     /// Reads with the commands of Redis: first the sizes, and then as many values as fit.
     async fn dump(&mut self, keys: &[Key]) -> Result<Vec<Read>> {
         let sizes = keys.iter().map(|key| (key, vec![command!["MEMORY", "USAGE", key.name]])).collect();
         let sizes = self.by_key(sizes).await?;
-        let is_relative = self.lacks_expiry_times
-            || self.instances.iter().any(|instance| instance.major_version("redis_version") < Some(7));
+        let is_relative = self.lacks_expiry_times || self.instances.iter().any(Instance::is_before_redis_7);
         let expiry = if is_relative { "PTTL" } else { "PEXPIRETIME" };
         let mut bytes = 0;
         let fitting = sizes.iter().take_while(|size| {
@@ -271,7 +325,7 @@ fn dumped(replies: Vec<Reply>, since_ms: u64) -> std::result::Result<Read, Strin
         (Value::Null, _) | (_, Some(-2)) => Read::Absent,
         (Value::Bulk(payload), Some(ms)) => {
             let deadline_ms = u64::try_from(ms).ok().map(|ms| since_ms + ms);
-            Read::Present(Item { payload, deadline_ms, attributes: None })
+            Read::Present(Item { payload, deadline_ms, ..Item::default() })
         }
         _ => Read::Deferred,
     })

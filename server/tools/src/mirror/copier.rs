@@ -1,37 +1,36 @@
-//! The two loops of a mirror. One polls the feed into the backlog. The other takes keys from it, reads their present
-//! state and writes that to the target.
+//! The loops of a mirror. One polls the feed into the backlog. One takes keys from it, reads their present state and
+//! writes that to the target (`transfer`). A third reads large values meanwhile (`large`).
 //!
 //! A key never goes back, since a write ends before the next read begins, and a failed write is never repeated: its
 //! keys are read again.
 
 use super::backlog::{Backlog, NO_WRITE, UNKNOWN};
-use super::model::{Definitions, Error, Feed, Item, Key, LEASE_KEY, Read, Result, Scope, Sink, Store, Written};
+use super::large::{Assembly, Lane};
+use super::model::{
+    ABSENCE_MIN, Contact, Definitions, Error, Feed, Health, Key, LEASE_KEY, Read, Result, Scope, Sink, Store,
+};
 use super::scan::{Scan, differing};
 use larder_base::env::Env;
-use larder_base::planted::{Bug, planted};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-const SECOND_NS: u64 = 1_000_000_000;
-const BATCH_KEYS: usize = 4096;
+pub(super) const SECOND_NS: u64 = 1_000_000_000;
+pub(super) const BATCH_KEYS: usize = 4096;
 /// So many pages of a scan fill a batch.
 const SOURCE_PAGES: usize = 4;
 /// The period of polls while keys change, and otherwise.
-const POLL_PERIOD: Duration = Duration::from_millis(20);
-const IDLE_PERIOD: Duration = Duration::from_millis(50);
+pub(super) const POLL_PERIOD: Duration = Duration::from_millis(20);
+pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(50);
 /// Trouble is shown until it has not recurred for this long.
 const TROUBLE_NS: u64 = 2 * SECOND_NS;
 /// The time from a scan or an audit to the next audit.
 const AUDIT_NS: u64 = 60 * SECOND_NS;
 /// Clocks differ, so an audit ignores what expires this soon.
 const SKEW_MS: u64 = 5000;
-/// A key of this size rests after each copy, so that it takes at most a tenth of the time.
-const LARGE_BYTES: usize = 64 << 10;
-const REST_FACTOR: u64 = 9;
-/// A copy that takes longer than this for each byte has waited for something else, such as a failover.
-const BYTE_NS_MAX: u64 = 1000;
+
+const CROWDED: &str = "the target is full, so only protected keys are kept current: raise its maxmemory";
 
 /// Counters and problems, for display.
 #[derive(Default)]
@@ -59,70 +58,94 @@ pub struct Report {
 }
 
 #[derive(Default)]
-struct State {
-    backlog: Backlog,
+pub(super) struct State {
+    pub backlog: Backlog,
     /// Keys that are not copied before this time.
-    resting: BTreeMap<Key, u64>,
+    pub resting: BTreeMap<Key, u64>,
     /// Whether the next tick is due at once.
     is_urgent: bool,
     /// Keys that an audit has found to differ, and that the feed has not named since.
     suspects: BTreeSet<Key>,
-    refused: BTreeMap<Key, String>,
+    pub refused: BTreeMap<Key, String>,
     refused_definitions: Vec<String>,
     /// When the last comparison of the definitions began.
     definitions_ns: u64,
     feed_trouble: Option<String>,
-    copy_trouble: Option<(String, u64)>,
+    pub copy_trouble: Option<(String, u64)>,
     drift: Option<String>,
-    copied: u64,
-    deleted: u64,
+    pub copied: u64,
+    pub deleted: u64,
     /// How many keys are being copied.
-    in_flight: usize,
+    pub in_flight: usize,
     /// When the last successful renewal of the lease began.
     renewed_ns: u64,
     scans: u64,
     scanned: u64,
-    evicted: u64,
+    pub health: Health,
+    /// When the mirror began, and the longest time between complete polls that the target has not been told of.
+    started_ns: u64,
+    absence_ns: u64,
+    pub lane: Lane,
+    /// Whether the source has protected keys, or rules for them.
+    pub has_protection: bool,
+    /// The `maxmemory` at which the target was full, while only protected keys are copied for that reason.
+    pub crowded_at: Option<u64>,
+    /// Whether a protected key waits for memory at the target.
+    pub needs_room: bool,
+}
+
+impl State {
+    fn silence_ns(&self, now_ns: u64) -> u64 {
+        now_ns.saturating_sub(self.backlog.polled_ns.max(self.started_ns))
+    }
 }
 
 pub struct Mirror {
-    env: Env,
-    scope: Scope,
+    pub(super) env: Env,
+    pub(super) scope: Scope,
     /// Whether the feed misses some changes, so that full scans take the place of audits.
     has_lossy_feed: bool,
-    state: Mutex<State>,
-    work: Notify,
+    pub(super) state: Mutex<State>,
+    pub(super) work: Notify,
+    pub(super) large_work: Notify,
 }
 
 impl Mirror {
     pub fn new(env: Env, scope: Scope, has_lossy_feed: bool) -> Self {
-        Self { env, scope, has_lossy_feed, state: Mutex::default(), work: Notify::new() }
+        Self { env, scope, has_lossy_feed, state: Mutex::default(), work: Notify::new(), large_work: Notify::new() }
     }
 
-    fn now_ns(&self) -> u64 {
+    /// Lets other keys give way at a full target even before a protected key has been seen.
+    pub fn expect_protected_keys(&self) {
+        self.state.lock().has_protection = true;
+    }
+
+    pub(super) fn now_ns(&self) -> u64 {
         (self.env.boot_ns)()
     }
 
     pub fn report(&self) -> Report {
         let state = self.state.lock();
         let key = state.refused.first_key_value().map(|(key, reason)| format!("{key}: {reason}"));
-        let slowest = state.resting.keys().filter_map(|key| Some((state.backlog.since(key)?, key))).min();
+        let resting = state.resting.keys().filter_map(|key| Some((state.backlog.since(key)?, key)));
+        let slowest = resting.chain(state.lane.keys()).min();
+        let crowded = state.crowded_at.map(|_| CROWDED.to_owned());
         // A target that does not answer may have lost its keys, even if the source is idle.
         let confirmed_ns = Some(state.renewed_ns).filter(|ns| ns + 2 * TROUBLE_NS < self.now_ns());
         Report {
             synced_ns: Some(state.backlog.synced_ns().min(confirmed_ns.unwrap_or(NO_WRITE)))
                 .filter(|ns| *ns != UNKNOWN),
-            pending: state.backlog.pending() + state.in_flight,
+            pending: state.backlog.pending() + state.in_flight + state.lane.count(),
             copied: state.copied,
             deleted: state.deleted,
             scans: state.scans,
             scanned: state.scanned,
-            evicted: state.evicted,
+            evicted: state.health.evicted,
             refused: state.refused.len() + state.refused_definitions.len(),
             first_refused: key.or_else(|| state.refused_definitions.first().cloned()),
             refused_definitions: state.refused_definitions.clone(),
             trouble: state.feed_trouble.clone().or_else(|| Some(state.copy_trouble.as_ref()?.0.clone())),
-            drift: state.drift.clone(),
+            drift: crowded.or_else(|| state.drift.clone()),
             slowest: slowest.filter(|it| self.now_ns().saturating_sub(it.0) > SECOND_NS).map(|it| it.1.clone()),
         }
     }
@@ -138,6 +161,7 @@ impl Mirror {
             let has_keys = state.backlog.synced_ns() > goal_ns;
             if state.copy_trouble.is_none() {
                 state.resting.clear();
+                state.lane.end_rests();
             }
             state.is_urgent = has_keys && state.definitions_ns <= goal_ns;
             has_keys && !state.is_urgent
@@ -148,18 +172,30 @@ impl Mirror {
     }
 
     /// Copies until it is dropped, or returns why it must not go on.
-    pub async fn run<S: Store, T: Sink>(&self, feed: &mut impl Feed, source: &mut S, target: &mut T) -> String {
-        let (scan, audit, definitions, ticked_ns) = Default::default();
-        let copier = Copier { mirror: self, source, target, scan, audit, definitions, ticked_ns, fastest_ns: u64::MAX };
+    pub async fn run<S: Store, T: Sink>(&self, feed: &mut impl Feed, sources: [&mut S; 2], target: &mut T) -> String {
+        let [source, source_of_large] = sources;
+        self.state.lock().started_ns = self.now_ns();
+        let copier = Copier {
+            mirror: self,
+            source,
+            target,
+            scan: None,
+            audit: Audit::default(),
+            definitions: None,
+            ticked_ns: None,
+            fastest_ns: u64::MAX,
+            assembly: None,
+            shed_cursor: T::Cursor::default(),
+        };
         tokio::select! {
             biased;
             reason = self.poll(feed) => reason,
             reason = copier.run() => reason,
+            reason = self.read_large_values(source_of_large) => reason,
         }
     }
 
     async fn poll(&self, feed: &mut impl Feed) -> String {
-        let started_ns = self.now_ns();
         loop {
             let (begun_ns, mut period) = (self.now_ns(), IDLE_PERIOD);
             let trouble = match feed.poll().await {
@@ -170,8 +206,9 @@ impl Mirror {
                         self.work.notify_one();
                     }
                     changes.keys.iter().for_each(|key| _ = state.suspects.remove(key));
+                    state.absence_ns = state.absence_ns.max(state.silence_ns(self.now_ns()));
                     state.backlog.add_changes(changes, &self.scope, begun_ns);
-                    let is_stuck = begun_ns > state.backlog.polled_ns.max(started_ns) + TROUBLE_NS;
+                    let is_stuck = state.silence_ns(begun_ns) > TROUBLE_NS;
                     is_stuck.then(|| "a part of the source does not report its changes".to_owned())
                 }
                 Err(error) => match self.survive(error) {
@@ -185,7 +222,7 @@ impl Mirror {
     }
 
     /// The reason of an error, as `Err` if it ends the mirror.
-    fn survive(&self, error: Error) -> std::result::Result<String, String> {
+    pub(super) fn survive(&self, error: Error) -> std::result::Result<String, String> {
         match error {
             Error::Transient(reason) => Ok(reason),
             Error::Reset(reason) => {
@@ -209,6 +246,15 @@ pub async fn check_echo(source: &mut impl Store) -> Result<()> {
     }
 }
 
+/// The next keys of a scan that begins again at its end.
+pub(super) async fn page<S: Store>(store: &mut S, scope: &Scope, cursor: &mut S::Cursor) -> Result<Vec<Key>> {
+    let (keys, more) = store.scan(scope, cursor).await?;
+    if !more {
+        *cursor = S::Cursor::default();
+    }
+    Ok(keys)
+}
+
 /// Where the next audit takes its samples, and when the last one or the last scan ended.
 #[derive(Default)]
 struct Audit<S, T> {
@@ -219,17 +265,21 @@ struct Audit<S, T> {
     evicted: u64,
 }
 
-struct Copier<'a, S: Store, T: Sink> {
-    mirror: &'a Mirror,
-    source: &'a mut S,
-    target: &'a mut T,
+pub(super) struct Copier<'a, S: Store, T: Sink> {
+    pub mirror: &'a Mirror,
+    pub source: &'a mut S,
+    pub target: &'a mut T,
     scan: Option<(Scan<S, T>, u64)>,
     audit: Audit<S::Cursor, T::Cursor>,
     /// The definitions that the target was last given.
     definitions: Option<Definitions>,
     ticked_ns: Option<u64>,
     /// The shortest round, which is about that of the network.
-    fastest_ns: u64,
+    pub fastest_ns: u64,
+    /// The large value that is being written.
+    pub assembly: Option<Assembly>,
+    /// Where the next keys are found that a full target can do without.
+    pub shed_cursor: T::Cursor,
 }
 
 impl<S: Store, T: Sink> Copier<'_, S, T> {
@@ -261,7 +311,8 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             self.ticked_ns = Some(self.mirror.now_ns());
             ticked?;
         }
-        let has_advanced = self.copy().await? | self.scan().await?;
+        let has_advanced = self.copy().await? | self.write_large().await? | self.scan().await?;
+        self.shed().await?;
         for _ in 1..SOURCE_PAGES {
             if self.scan.as_ref().is_some_and(|(scan, _)| !scan.is_at_target()) {
                 self.scan().await?;
@@ -270,16 +321,45 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         Ok(has_advanced)
     }
 
+    /// Must be called between reading from the source and writing to the target.
+    pub(super) async fn confirm_claim(&mut self) -> Result<()> {
+        if self.contact().absence >= ABSENCE_MIN { self.renew().await } else { Ok(()) }
+    }
+
+    fn contact(&self) -> Contact {
+        let (now_ns, state) = (self.mirror.now_ns(), self.mirror.state.lock());
+        let (silence_ns, synced_ns) = (state.silence_ns(now_ns), state.backlog.synced_ns());
+        Contact {
+            silence: Duration::from_nanos(silence_ns),
+            absence: Duration::from_nanos(silence_ns.max(state.absence_ns)),
+            lag: (synced_ns != UNKNOWN).then(|| Duration::from_nanos(now_ns.saturating_sub(synced_ns))),
+        }
+    }
+
+    async fn renew(&mut self) -> Result<()> {
+        let (mirror, begun_ns, contact) = (self.mirror, self.mirror.now_ns(), self.contact());
+        let health = self.target.keep_alive(contact).await?;
+        let mut state = mirror.state.lock();
+        (state.health, state.renewed_ns) = (health, begun_ns);
+        if Duration::from_nanos(state.absence_ns) <= contact.absence {
+            state.absence_ns = 0;
+        }
+        if state.crowded_at.take_if(|maxmemory| *maxmemory != health.maxmemory).is_some() {
+            state.backlog.add_scan(mirror.scope.clone(), UNKNOWN);
+        }
+        Ok(())
+    }
+
     /// The work of each second.
     async fn tick(&mut self) -> Result<()> {
-        let (begun_ns, evicted) = (self.mirror.now_ns(), self.target.keep_alive().await?);
-        self.mirror.state.lock().evicted = evicted;
-        self.mirror.state.lock().renewed_ns = begun_ns;
+        let begun_ns = self.mirror.now_ns();
+        self.renew().await?;
         check_echo(self.source).await?;
         let definitions =
             Definitions { libraries: self.source.libraries().await?, indexes: self.source.indexes().await? };
         if self.definitions.as_ref() != Some(&definitions) {
             self.definitions = None;
+            self.confirm_claim().await?;
             let refused = self.target.set_definitions(&definitions).await?;
             (self.mirror.state.lock().refused_definitions, self.definitions) = (refused, Some(definitions));
         }
@@ -290,11 +370,12 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
     /// Concludes the last audit, and orders a scan if the target has changed by itself.
     fn is_audit_due(&mut self) -> bool {
         let (mirror, mut state) = (self.mirror, self.mirror.state.lock());
-        let has_evicted = state.evicted > self.audit.evicted;
+        let has_evicted = state.health.evicted > self.audit.evicted;
         if has_evicted {
             state.drift = Some("the target evicts keys: raise its maxmemory".into());
         }
-        if self.scan.is_some() || state.backlog.has_scans() || state.backlog.polled_ns <= self.audit.at_ns {
+        let is_scanning = self.scan.is_some() || state.backlog.has_scans();
+        if is_scanning || state.crowded_at.is_some() || state.backlog.polled_ns <= self.audit.at_ns {
             return false;
         }
         let is_due = self.audit.at_ns + AUDIT_NS <= mirror.now_ns();
@@ -305,26 +386,20 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             return is_due;
         }
         state.backlog.add_scan(mirror.scope.clone(), NO_WRITE);
-        self.audit.evicted = state.evicted;
+        self.audit.evicted = state.health.evicted;
         false
     }
 
     /// Compares a page of each side's keys. A difference counts unless the feed explains it by its next complete poll.
     async fn audit(&mut self) -> Result<()> {
-        async fn page<S: Store>(store: &mut S, scope: &Scope, cursor: &mut S::Cursor) -> Result<Vec<Key>> {
-            let (keys, more) = store.scan(scope, cursor).await?;
-            if !more {
-                *cursor = S::Cursor::default();
-            }
-            Ok(keys)
-        }
         let Mirror { scope, env, state, .. } = self.mirror;
         (self.audit.at_ns, self.definitions) = (self.mirror.now_ns(), None);
         let mut keys = page(self.source, scope, &mut self.audit.source_cursor).await?;
         keys.extend(page(self.target, scope, &mut self.audit.target_cursor).await?);
         let found = differing(&mut keys, self.source, self.target, env.unix_ms() + SKEW_MS).await?;
-        let State { suspects, backlog, refused, .. } = &mut *state.lock();
-        suspects.extend(found.into_iter().filter(|key| backlog.since(key).is_none() && !refused.contains_key(key)));
+        let State { suspects, backlog, refused, lane, .. } = &mut *state.lock();
+        let is_explained = |key: &Key| backlog.since(key).is_some() || lane.has(key) || refused.contains_key(key);
+        suspects.extend(found.keys.into_iter().filter(|key| !is_explained(key)));
         self.audit.at_ns = self.mirror.now_ns();
         Ok(())
     }
@@ -337,6 +412,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             // The scan finds those again that still exist.
             state.refused.retain(|key, _| !scope.contains(key));
             state.suspects.retain(|key| !scope.contains(key));
+            state.lane.bases.retain(|key, _| !scope.contains(key));
             (state.scans, state.definitions_ns) = (state.scans + 1, 0);
             (self.scan, self.definitions) = (Some((Scan::new(scope), since_ns)), None);
         }
@@ -366,75 +442,5 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             self.scan = None;
         }
         Ok(true)
-    }
-
-    async fn copy(&mut self) -> Result<bool> {
-        let begun_ns = self.mirror.now_ns();
-        let (times, keys): (Vec<_>, Vec<_>) = {
-            let State { backlog, resting, .. } = &mut *self.mirror.state.lock();
-            resting.retain(|_, until_ns| *until_ns > begun_ns);
-            backlog.take_keys(BATCH_KEYS, |key| !resting.contains_key(key)).into_iter().unzip()
-        };
-        if keys.is_empty() {
-            return Ok(false);
-        }
-        self.mirror.state.lock().in_flight = keys.len();
-        let done = self.transfer(&keys, begun_ns).await;
-        let mut state = self.mirror.state.lock();
-        state.in_flight = 0;
-        for (at, (key, since_ns)) in keys.into_iter().zip(times).enumerate() {
-            if !done.as_ref().map_or(planted(Bug::MirrorDropsFailedWrites), |done| done[at]) {
-                state.backlog.add_key(key, since_ns);
-            }
-            state.backlog.finish(since_ns);
-        }
-        Ok(done?.contains(&true))
-    }
-
-    /// Returns for each key whether it is done.
-    async fn transfer(&mut self, keys: &[Key], begun_ns: u64) -> Result<Vec<bool>> {
-        let (mut items, mut places, mut done) = (Vec::new(), Vec::new(), vec![false; keys.len()]);
-        for (at, read) in self.source.read(keys).await?.into_iter().enumerate() {
-            let (item, unreadable) = match read {
-                Read::Deferred => continue,
-                Read::Present(item) => (Some(item), None),
-                Read::Absent | Read::Omitted => (None, None),
-                Read::Unreadable(reason) => (None, Some(reason)),
-            };
-            items.push((keys[at].clone(), item));
-            places.push((at, unreadable));
-        }
-        if items.is_empty() {
-            return Ok(done);
-        }
-        let written = self.target.write(&items).await?;
-        let (now_ns, mut state) = (self.mirror.now_ns(), self.mirror.state.lock());
-        let size = |item: &Option<Item>| item.as_ref().map_or(0, |item| item.payload.len());
-        let bytes = items.iter().map(|(_, item)| size(item)).sum::<usize>().max(1) as u64;
-        if bytes < LARGE_BYTES as u64 {
-            self.fastest_ns = self.fastest_ns.min(now_ns - begun_ns);
-        }
-        let network_ns = if self.fastest_ns == u64::MAX { 0 } else { self.fastest_ns };
-        let byte_ns = (now_ns - begun_ns).saturating_sub(network_ns).div_ceil(bytes).min(BYTE_NS_MAX);
-        for (((key, item), (at, unreadable)), written) in items.into_iter().zip(places).zip(written) {
-            if size(&item) >= LARGE_BYTES {
-                state.resting.insert(key.clone(), now_ns + REST_FACTOR * byte_ns * size(&item) as u64);
-            }
-            done[at] = !matches!(written, Written::Deferred(_));
-            match (written, unreadable) {
-                (Written::Deferred(reason), _) => {
-                    state.copy_trouble = Some((format!("the target: {reason}"), now_ns));
-                    // Otherwise such keys would fill every read, ahead of the deletes that make room.
-                    state.resting.entry(key).or_insert(now_ns + SECOND_NS);
-                }
-                (Written::Refused(reason), _) | (_, Some(reason)) => drop(state.refused.insert(key, reason)),
-                (Written::Done, None) => {
-                    state.refused.remove(&key);
-                    state.copied += 1;
-                    state.deleted += u64::from(item.is_none());
-                }
-            }
-        }
-        Ok(done)
     }
 }

@@ -30,14 +30,20 @@ pub struct Equality {
 
 /// Whether copying one over the other would change nothing. `None` is an absent key.
 pub fn is_same(one: Option<&Item>, other: Option<&Item>, now_ms: u64) -> bool {
-    let exact = Equality { tolerance: Tolerance::Exact, now_ms };
-    match [one, other].map(|item| item.filter(|item| exact.is_live(item))) {
-        [Some(one), Some(other)] => one.deadline_ms == other.deadline_ms && exact.is_same_value(one, other),
-        [one, other] => one.is_none() && other.is_none(),
-    }
+    Equality { tolerance: Tolerance::Exact, now_ms }.is_same(one, other)
 }
 
 impl Equality {
+    /// Compares two states of a key. `None` is an absent key.
+    pub fn is_same(self, one: Option<&Item>, other: Option<&Item>) -> bool {
+        match [one, other].map(|item| item.filter(|item| self.is_live(item))) {
+            [Some(one), Some(other)] => {
+                self.is_same_deadline(one.deadline_ms, other.deadline_ms) && self.is_same_value(one, other)
+            }
+            [one, other] => one.is_none() && other.is_none(),
+        }
+    }
+
     /// Whether neither the key nor all of its fields have expired.
     pub fn is_live(self, item: &Item) -> bool {
         let may_have_field_ttls = matches!(

@@ -10,8 +10,10 @@
 mod backlog;
 pub mod copier;
 pub mod equality;
+mod large;
 pub mod model;
 pub mod notifications;
 mod scan;
 pub mod target;
+mod transfer;
 pub mod wire;

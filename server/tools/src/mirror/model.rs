@@ -2,11 +2,15 @@
 
 #![allow(async_fn_in_trait, reason = "callers know the concrete types, and so whether the futures are Send")]
 
+use super::equality::Tolerance;
+use crate::import::markers::is_mirror_key;
 use crate::indexes::{Index, Indexes};
 use bytes::Bytes;
+use larder_keyspace::value_cursors::Patch;
 use std::fmt;
+use std::time::Duration;
 
-pub use crate::import::markers::{LEASE_KEY, MARKER_KEY};
+pub use crate::import::markers::{LEASE_KEY, MARKER_KEY, PART_PREFIX};
 pub use crate::replies::{Error, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,7 +27,7 @@ impl Key {
 
     /// Whether it is one of a mirror's own keys, which are neither copied nor compared.
     pub fn is_reserved(&self) -> bool {
-        self.name == MARKER_KEY || self.name == LEASE_KEY
+        is_mirror_key(&self.name)
     }
 }
 
@@ -42,6 +46,27 @@ pub struct Item {
     pub deadline_ms: Option<u64>,
     /// `None` from a server other than Larder.
     pub attributes: Option<Attributes>,
+    /// Whether a Larder protects it from eviction.
+    pub is_protected: bool,
+}
+
+/// The state in which a target has a long list or stream. The source's cursor knows what has changed since.
+#[derive(Debug, Clone)]
+pub struct Base {
+    pub cursor: u64,
+    pub length: u64,
+    /// The counters and consumer groups of a stream, as a payload without entries.
+    pub outline: Bytes,
+}
+
+/// What has changed since a [`Base`].
+#[derive(Debug)]
+pub struct Update {
+    pub patch: Patch,
+    /// Its payload is the new outline, unless the key is a list, or more follows.
+    pub item: Item,
+    pub cursor: u64,
+    pub has_more: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -55,8 +80,12 @@ pub struct Attributes {
 pub enum Read {
     Present(Item),
     Absent,
-    /// It has tags, so a copy would miss its invalidations.
+    /// It has tags, so a copy would miss its invalidations. Or only protected keys are wanted.
     Omitted,
+    /// Only [`Store::read_large`] returns its value.
+    Large {
+        is_protected: bool,
+    },
     /// It must be read again: the reply was full, or the key is unavailable for now.
     Deferred,
     Unreadable(String),
@@ -159,6 +188,21 @@ pub trait Store {
     /// One result for each key. Values beyond a few megabytes are deferred, but never all of them for that reason.
     async fn read(&mut self, keys: &[Key]) -> Result<Vec<Read>>;
 
+    /// Reads a key whatever its size. If it `follows`, the base of later updates may come with it.
+    async fn read_large(&mut self, _key: &Key, _follows: bool) -> Result<(Read, Option<Base>)> {
+        Ok((Read::Deferred, None))
+    }
+
+    /// `None` if the key must be read whole. The cursor is used up, also by an error.
+    async fn read_update(&mut self, _key: &Key, _cursor: u64) -> Result<Option<Update>> {
+        Ok(None)
+    }
+
+    /// What it may change in a value that it stores.
+    fn tolerance(&self) -> Tolerance {
+        Tolerance::Exact
+    }
+
     /// The code of the function libraries, sorted.
     async fn libraries(&mut self) -> Result<Vec<Bytes>>;
 
@@ -176,6 +220,39 @@ pub trait Sink: Store {
     /// Makes the function libraries and search indexes equal to these. Returns why some were refused.
     async fn set_definitions(&mut self, definitions: &Definitions) -> Result<Vec<String>>;
 
-    /// Renews the lease, about once a second. Returns how many keys the server has evicted since it was claimed.
-    async fn keep_alive(&mut self) -> Result<u64>;
+    /// Takes a short step towards storing a large item, and returns the result after the last one. Other keys may be
+    /// written in between. After an error, it must begin again.
+    async fn write_part(&mut self, key: &Key, item: &Item, _is_first: bool) -> Result<Option<Written>> {
+        Ok(self.write(&[(key.clone(), Some(item.clone()))]).await?.pop())
+    }
+
+    /// Applies updates to keys that are as their bases say. Returns each new length; `None` if it must be copied whole.
+    async fn update(&mut self, updates: &[(Key, Base, Update)]) -> Result<Vec<Option<u64>>> {
+        Ok(vec![None; updates.len()])
+    }
+
+    /// Renews the lease, about once a second. Fails for good if clients may have moved here from an absent source.
+    async fn keep_alive(&mut self, source: Contact) -> Result<Health>;
+}
+
+/// A source that is silent for this long may have lost its clients to the target.
+pub const ABSENCE_MIN: Duration = Duration::from_secs(2);
+
+/// How a mirror has been in touch with its source.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Contact {
+    /// The time since the last complete poll began.
+    pub silence: Duration,
+    /// The longest such time since the lease was last renewed.
+    pub absence: Duration,
+    pub lag: Option<Duration>,
+}
+
+/// What a target says about its memory.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Health {
+    /// How many keys it has evicted since it was claimed.
+    pub evicted: u64,
+    /// The sum of its servers' limits.
+    pub maxmemory: u64,
 }

@@ -1,6 +1,6 @@
 //! Finds the keys that differ between source and target, a page at a time, so that changes are copied in between.
 
-use super::equality::is_same;
+use super::equality::Equality;
 use super::model::{Item, Key, Read, Result, Scope, Store};
 use larder_base::planted::{Bug, planted};
 use std::collections::HashSet;
@@ -58,7 +58,8 @@ impl<S: Store, T: Store> Scan<S, T> {
             self.seen.extend(self.page.iter().map(|key| self.hasher.hash_one(key)));
         }
         let before = self.page.len();
-        let mut keys = differing(&mut self.page, source, target, 0).await?;
+        let Differences { mut keys, large } = differing(&mut self.page, source, target, 0).await?;
+        keys.extend(large);
         // Copying needs no comparison, and retries by itself.
         if self.page.len() == before {
             keys.append(&mut self.page);
@@ -67,28 +68,50 @@ impl<S: Store, T: Store> Scan<S, T> {
     }
 }
 
-/// Compares keys as of `now_ms`, and returns those that differ. Deferred ones stay in `keys`.
+#[derive(Default)]
+pub struct Differences {
+    pub keys: Vec<Key>,
+    /// These were not compared, since that would take as long as copying them.
+    pub large: Vec<Key>,
+}
+
+/// Compares keys as of `now_ms`. Deferred ones stay in `keys`.
 pub async fn differing(
     keys: &mut Vec<Key>,
     source: &mut impl Store,
     target: &mut impl Store,
     now_ms: u64,
-) -> Result<Vec<Key>> {
+) -> Result<Differences> {
     fn item(read: &Read) -> Option<&Item> {
         if let Read::Present(item) = read { Some(item) } else { None }
     }
-    let mut found = Vec::new();
+    let (mut found, equality) = (Differences::default(), Equality { tolerance: target.tolerance(), now_ms });
     if keys.is_empty() {
         return Ok(found);
     }
-    let (here, there) = (source.read(keys).await?, target.read(keys).await?);
-    for (key, reads) in std::mem::take(keys).into_iter().zip(here.iter().zip(&there)) {
-        match reads {
-            (Read::Deferred, _) | (_, Read::Deferred) => keys.push(key),
-            (Read::Unreadable(_), _) | (_, Read::Unreadable(_) | Read::Omitted) => found.push(key),
-            (Read::Absent, _) if planted(Bug::MirrorKeepsExtraKeys) => {}
-            (here, there) => found.extend((!is_same(item(here), item(there), now_ms)).then_some(key)),
+    let (mut deferred, mut asked, mut originals) = (Vec::new(), Vec::new(), Vec::new());
+    for (key, read) in keys.iter().cloned().zip(source.read(keys).await?) {
+        match read {
+            Read::Deferred => deferred.push(key),
+            Read::Large { .. } => found.large.push(key),
+            read => {
+                asked.push(key);
+                originals.push(read);
+            }
         }
     }
+    let copies = target.read(&asked).await?;
+    for (key, reads) in asked.into_iter().zip(originals.iter().zip(&copies)) {
+        match reads {
+            (_, Read::Deferred) => deferred.push(key),
+            (Read::Present(_), Read::Large { .. }) => found.large.push(key),
+            (Read::Unreadable(_), _) | (_, Read::Unreadable(_) | Read::Omitted | Read::Large { .. }) => {
+                found.keys.push(key)
+            }
+            (Read::Absent, _) if planted(Bug::MirrorKeepsExtraKeys) => {}
+            (here, there) => found.keys.extend((!equality.is_same(item(here), item(there))).then_some(key)),
+        }
+    }
+    *keys = deferred;
     Ok(found)
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use larder_base::byte_reader::ByteReader;
 use larder_base::planted::{Bug, planted};
 use larder_client::Value;
-use larder_commands::cluster::larder::changes::{DEFERRED, OMITTED};
+use larder_commands::cluster::larder::changes::{DEFERRED, LARGE, LARGE_AND_PROTECTED, OMITTED};
 use larder_keyspace::change_log::Record;
 
 impl Identity {
@@ -23,7 +23,7 @@ impl Identity {
     }
 }
 
-fn malformed() -> Error {
+pub(crate) fn malformed() -> Error {
     Error::Fatal("LARDER CHANGES: the reply is malformed".into())
 }
 
@@ -34,9 +34,42 @@ fn split(reply: &Value) -> Option<(Identity, &[Value])> {
     Some((Identity { id, losses: losses.as_i64()?.try_into().ok()? }, rest))
 }
 
-pub fn read_request(keys: &[Key]) -> Vec<Bytes> {
+fn request(verb: &'static str, keys: &[Key]) -> Vec<Bytes> {
     let pairs = keys.iter().flat_map(|key| [key.database.to_string().into(), key.name.clone()]);
-    ["LARDER", "CHANGES", "READ"].map(Bytes::from).into_iter().chain(pairs).collect()
+    ["LARDER", "CHANGES", verb].map(Bytes::from).into_iter().chain(pairs).collect()
+}
+
+pub fn read_request(keys: &[Key]) -> Vec<Bytes> {
+    request("READ", keys)
+}
+
+/// The same, but large values are left to [`slice_request`].
+pub fn fetch_request(keys: &[Key]) -> Vec<Bytes> {
+    request("FETCH", keys)
+}
+
+pub fn slice_request(key: &Key, cursor: u64) -> Vec<Bytes> {
+    [request("SLICE", std::slice::from_ref(key)), vec![cursor.to_string().into()]].concat()
+}
+
+/// A step of a value cursor. The item's payload is a slice or a patch.
+pub struct Slice {
+    pub item: Item,
+    /// 0 if it is closed now.
+    pub cursor: u64,
+    pub has_more: bool,
+}
+
+/// No slice comes if the cursor was closed, or its partition has not answered.
+pub fn slice_reply(reply: &Value) -> Result<(Identity, Option<Slice>)> {
+    let Some((identity, [value])) = split(reply) else { return Err(malformed()) };
+    let slice = match (read_item(value).ok_or_else(malformed)?, value.as_slice()) {
+        (Read::Present(item), Some([_, _, _, _, _, Value::Integer(cursor), Value::Integer(more), ..])) => {
+            Some(Slice { item, cursor: cursor.unsigned_abs(), has_more: *more != 0 })
+        }
+        _ => None,
+    };
+    Ok((identity, slice))
 }
 
 pub fn read_reply(reply: &Value, count: usize) -> Result<(Identity, Vec<Read>)> {
@@ -49,14 +82,17 @@ fn read_item(value: &Value) -> Option<Read> {
         Value::Null => Read::Absent,
         Value::Integer(DEFERRED) => Read::Deferred,
         Value::Integer(OMITTED) => Read::Omitted,
+        Value::Integer(LARGE) => Read::Large { is_protected: false },
+        Value::Integer(LARGE_AND_PROTECTED) => Read::Large { is_protected: true },
         Value::Error(reason) => Read::Unreadable(String::from_utf8_lossy(reason).into_owned()),
         _ => {
-            let [payload, deadline, flags, blessing, ..] = value.as_slice()? else { return None };
+            let [payload, deadline, flags, blessing, rest @ ..] = value.as_slice()? else { return None };
             let (memcached_flags, is_blessed) = (flags.as_i64()?.try_into().ok()?, blessing.as_i64()? != 0);
             Read::Present(Item {
                 payload: payload.as_bytes()?.clone(),
                 deadline_ms: deadline.as_i64()?.try_into().ok(),
                 attributes: Some(Attributes { memcached_flags, is_blessed }),
+                is_protected: is_blessed || rest.first().and_then(Value::as_i64) == Some(1),
             })
         }
     })

@@ -29,7 +29,8 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
 }
 
 fn check_arguments(matches: &ArgMatches, path: &str) -> Outcome {
-    let for_servers = ["follow", "replace", "accept-loss", "name", "prefix", "database", "master-name"];
+    let for_servers =
+        ["follow", "replace", "protected-only", "accept-loss", "name", "prefix", "database", "master-name"];
     if let Some(flag) = for_servers.iter().find(|flag| matches.value_source(flag) == Some(ValueSource::CommandLine)) {
         return Err(misconfigured(format!("--{flag} needs a running server instead of a file: redis://HOST:PORT")));
     }

@@ -3,6 +3,7 @@
 
 use super::comparison::sampling;
 use super::import::{keys, release, show_loaded};
+use super::replace::Losses;
 use super::signals::{Signals, Stop};
 use super::{Progress, Remote, follow_keys};
 use crate::endpoint::info;
@@ -40,7 +41,14 @@ pub(super) async fn run(
         report_warning(format!("{} has a copy that was made without PSYNC: resuming it", remote.address));
         return follow_keys::run(remote, matches, origin, evictions).await;
     }
-    let has_keys = keys(remote).await?.0 > 0;
+    let (present, is_dry_run) = (keys(remote).await?.0, matches.get_flag("dry-run"));
+    if target.replace {
+        Losses { keys: present, deleted: present }.announce(&remote.address, is_dry_run, remote.json);
+    }
+    if is_dry_run {
+        return Ok(());
+    }
+    let has_keys = present > 0;
     let search = info::section(&mut target.connection, "search").await.unwrap_or_default();
     if (has_keys || info::field(&search, "search_number_of_indexes") > Some(0u64)) && !target.replace {
         let what = if has_keys { "keys" } else { "search indexes" };
@@ -66,6 +74,11 @@ pub(super) async fn run(
         return follow_keys::run(remote, matches, follower.origin, evictions).await;
     }
     release(followed, &follower.hold, &mut signals, progress).await?;
+    verify(remote, &follower, evictions, progress).await
+}
+
+/// Compares the cluster with the source that it has followed.
+async fn verify(remote: &Remote, follower: &SourceFollower, evictions: &Evictions, progress: &Progress) -> Outcome {
     progress.show("comparing");
     let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
     primaries.check_slots().await?;

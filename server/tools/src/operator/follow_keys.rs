@@ -9,7 +9,6 @@ use crate::import::{Evictions, ImportStats, Origin};
 use crate::mirror::copier::check_echo;
 use crate::mirror::model::{Key, LEASE_KEY, Read, Scope, Store};
 use crate::mirror::notifications::{NotificationFeed, REQUIREMENT};
-use crate::mirror::target::Claim;
 use crate::mirror::wire::ChangeFeed;
 use crate::report_warning;
 use crate::{Outcome, failed, say};
@@ -21,8 +20,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, e
     let mut stats = ImportStats::default();
     let preparing = async {
         let mut source = Endpoint::connect(origin.clone()).await?;
-        let (replace, accept_loss) = (matches.get_flag("replace"), matches.get_flag("accept-loss"));
-        let claim = Claim { source: source.pin().await?, scope: Scope::default(), replace, accept_loss };
+        let claim = mirror::claim_of(&mut source, Scope::default(), matches).await?;
         if let [Read::Unreadable(reason)] = &source.read(&[Key::new(0, LEASE_KEY.as_bytes())]).await?[..] {
             return Err(failed(format!(
                 "{source} must permit MULTI, EXEC, DUMP and reading TTLs on all keys: {reason}"
@@ -34,7 +32,10 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, e
         let notifications = if source.is_larder() { None } else { Some(NotificationFeed::open(origin).await?) };
         let target = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
         let is_incomplete = !stats.left_out.is_empty();
-        Ok((Job { source, target, claim, name: None, follows: true, is_import: true, is_incomplete }, notifications))
+        Ok((
+            Job { source, target, claim, name: None, follows: true, is_import: true, is_incomplete, is_dry_run: false },
+            notifications,
+        ))
     };
     let (job, notifications) = Signals::new()?.interrupt(preparing, "interrupted before anything was copied").await?;
     match stats.left_out_reason() {

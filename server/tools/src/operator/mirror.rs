@@ -1,28 +1,29 @@
-//! Runs a mirror for `larder export URL` and `larder import URL --follow`: its checks, its progress and its end.
+//! Runs a mirror for `larder export URL` and `larder import URL --follow`: its checks and its end.
 
+use super::mirror_progress::{Display, IN_STEP_MS, REPORT_PERIOD, Reporter, SHOW_PERIOD, lag_ms, refusal};
+use super::replace::Losses;
 use super::signals::{Signals, Stop};
 use super::url::{check_database, origin_of, scope_of};
-use super::{Progress, Remote, comparison};
-use crate::endpoint::Endpoint;
+use super::{Progress, Remote, STATUS, comparison};
+use crate::endpoint::{Endpoint, View};
 use crate::import::{HOLDING, Origin, RELEASING};
 use crate::mirror::copier::{Mirror, Report, check_echo};
-use crate::mirror::model::{Error, Feed};
+use crate::mirror::model::{Error, Feed, Scope};
+use crate::mirror::target::fitness::memory_warnings;
 use crate::mirror::target::{Claim, Target};
 use crate::mirror::wire::ChangeFeed;
+use crate::replies::retry;
 use crate::report_warning;
 use crate::{Failure, Outcome, failed, say, unreachable};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_base::env::Env;
+use larder_commands::cluster::larder::Status;
+use larder_config::protection::SETTING;
 use serde_json::json;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-const SHOW_PERIOD: Duration = Duration::from_millis(100);
-const REPORT_PERIOD: Duration = Duration::from_secs(1);
-/// A mirror is *in step* up to this lag.
-const IN_STEP_MS: u64 = 1000;
 /// How long a mirror that is finishing may be in trouble, or do nothing.
 const TROUBLE_MAX: Duration = Duration::from_secs(30);
 const STALL_MAX: Duration = Duration::from_secs(300);
@@ -40,6 +41,14 @@ pub(super) struct Job {
     pub is_import: bool,
     /// Whether the source has data outside keys, which is not copied.
     pub is_incomplete: bool,
+    pub is_dry_run: bool,
+}
+
+/// What a mirror from `source` asks of its target, by the flags of its command.
+pub(super) async fn claim_of(source: &mut Endpoint, scope: Scope, matches: &ArgMatches) -> Result<Claim, Error> {
+    let [replace, accept_loss] = ["replace", "accept-loss"].map(|flag| matches.get_flag(flag));
+    let source_uptime = source.instance().field("uptime_in_seconds").map(Duration::from_secs);
+    Ok(Claim { source: source.pin().await?, source_uptime, scope, replace, accept_loss })
 }
 
 /// `larder export URL`.
@@ -62,24 +71,39 @@ pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> 
     }
     drop(connection);
     let mut source = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
-    let (identity, target) = (source.pin().await?, Endpoint::connect(origin).await?);
+    source.view = View { has_true_times: true, omits_unprotected: matches.get_flag("protected-only") };
+    let (claim, target) = (claim_of(&mut source, scope.clone(), matches).await?, Endpoint::connect(origin).await?);
+    if source.view.omits_unprotected && !(source.instance().has_slices && has_protection(&mut source).await) {
+        return Err(failed("--protected-only needs maxmemory-protect or blessed keys, and a finished upgrade to 0.5"));
+    }
     if let Some(only) = scope.database.filter(|_| !matches.contains_id("database")) {
         check_database(&mut source, only, &format!(", or confirm with --database {only}")).await?;
     }
-    let feed = ChangeFeed::new(source.another(), identity.clone());
-    let [replace, accept_loss, follows] = ["replace", "accept-loss", "follow"].map(|flag| matches.get_flag(flag));
-    let claim = Claim { source: identity, scope, replace, accept_loss };
+    let feed = ChangeFeed::new(source.another(), claim.source.clone());
+    let [follows, is_dry_run] = ["follow", "dry-run"].map(|flag| matches.get_flag(flag));
     let name = follows.then_some(name);
-    run(remote, Job { source, target, claim, name, follows, is_import: false, is_incomplete: false }, feed).await
+    run(remote, Job { source, target, claim, name, follows, is_import: false, is_incomplete: false, is_dry_run }, feed)
+        .await
 }
 
-pub(super) async fn run(remote: &Remote, job: Job, mut feed: impl Feed) -> Outcome {
-    let Job { mut source, mut target, claim, name, follows, is_import, is_incomplete } = job;
+/// Whether a Larder has protected keys, or rules for them.
+async fn has_protection(source: &mut Endpoint) -> bool {
+    let reply = if source.is_larder() { source.call(&STATUS).await.ok() } else { None };
+    let status = reply.and_then(|reply| serde_json::from_slice::<Status>(reply.as_bytes()?).ok());
+    status.is_some_and(|status| {
+        !status.protection.rules.is_empty()
+            || status.settings.values.get(SETTING).is_some_and(|rules| !rules.is_empty())
+    })
+}
+
+/// Checks both sides, and says what the mirror will do to its target. Writes nothing.
+async fn prepare(job: &mut Job, json: bool, progress: &Progress) -> Outcome {
+    let Job { source, target, claim, is_dry_run, .. } = job;
     if target.is_larder() && target.another().pin().await.is_ok_and(|it| it.id == claim.source.id) {
         return Err(failed(format!("{source} and {target} are the same cluster")));
     }
-    check_echo(&mut source).await?;
-    if let Some((here, there)) = clock_of(&mut source).await.zip(clock_of(&mut target).await)
+    check_echo(source).await?;
+    if let Some((here, there)) = clock_of(source).await.zip(clock_of(target).await)
         && here.abs_diff(there) > SKEW_MS_MAX
     {
         let ms = here.abs_diff(there);
@@ -87,16 +111,39 @@ pub(super) async fn run(remote: &Remote, job: Job, mut feed: impl Feed) -> Outco
             "the clocks of {source} and {target} differ by {ms} ms, and so will the expiry of keys"
         ));
     }
-    let (scope, address, progress) = (claim.scope.clone(), target.to_string(), Progress::new(remote.json));
+    retry(async || memory_warnings(source, target, &claim.scope).await).await?.into_iter().for_each(report_warning);
+    if claim.replace {
+        retry(async || Target::check(target.another(), claim.clone()).await).await?;
+        Losses::count(source, target, &claim.scope, progress).await?.announce(&target, *is_dry_run, json);
+    }
+    Ok(())
+}
+
+pub(super) async fn run(remote: &Remote, mut job: Job, mut feed: impl Feed) -> Outcome {
+    let progress = Progress::new(remote.json);
+    Signals::new()?
+        .interrupt(prepare(&mut job, remote.json, &progress), "interrupted before anything was copied")
+        .await?;
+    let Job { mut source, mut target, claim, name, follows, is_import, is_incomplete, is_dry_run } = job;
+    if is_dry_run {
+        return Ok(());
+    }
+    let (scope, address) = (claim.scope.clone(), target.to_string());
     let mirror = Mirror::new(Env::default(), scope.clone(), !source.is_larder());
-    let mut reporter = Reporter { source: source.another(), name, target: address };
-    let mut target = Target::claim(target, claim).await?;
-    target.warnings().into_iter().for_each(report_warning);
+    if has_protection(&mut source).await {
+        mirror.expect_protected_keys();
+    }
+    let keys = retry(async || Ok(source.key_count(&scope).await? + target.key_count(&scope).await?)).await.unwrap_or(0);
+    let display = Display { follows, is_incomplete, json: remote.json, keys_to_scan: keys };
+    let (mut reporter, mut source_of_large) =
+        (Reporter { source: source.another(), name, target: address }, source.another());
+    let claiming = async { Ok(Target::claim(target, claim).await?) };
     let mut signals = Signals::new()?;
+    let mut target = signals.interrupt(claiming, "interrupted before anything was copied").await?;
     let copied = tokio::select! {
-        reason = mirror.run(&mut feed, &mut source, &mut target) => Err(failed(reason)),
+        reason = mirror.run(&mut feed, [&mut source, &mut source_of_large], &mut target) => Err(failed(reason)),
         outcome = until_finished(&mirror, follows, is_import, &mut signals) => outcome,
-        never = show(&mirror, follows, is_incomplete, remote.json, &progress) => match never {},
+        never = display.show(&mirror, &progress) => match never {},
         never = reporter.run(&mirror) => match never {},
     };
     drop(feed);
@@ -179,95 +226,5 @@ async fn stall(mirror: &Mirror) -> String {
             return trouble.unwrap_or_else(|| "some keys cannot be read".into());
         }
         sleep(REPORT_PERIOD).await;
-    }
-}
-
-fn lag_ms(report: &Report) -> Option<u64> {
-    report.synced_ns.map(|ns| clock::boot_ns().saturating_sub(ns).div_ceil(1_000_000))
-}
-
-fn refusal(report: &Report) -> Option<String> {
-    report
-        .first_refused
-        .as_ref()
-        .map(|first| format!("the target cannot hold {} of the values; {first}", report.refused))
-}
-
-/// What needs an operator.
-fn problem(report: &Report) -> Option<String> {
-    report.trouble.clone().or_else(|| report.drift.clone()).or_else(|| refusal(report))
-}
-
-/// A terminal shows the present line. A log gets one when the state changes, and one each minute.
-async fn show(mirror: &Mirror, follows: bool, is_incomplete: bool, json: bool, progress: &Progress) -> Infallible {
-    let (mut was_in_step, mut last, mut logged) = (false, None, Instant::now());
-    loop {
-        let report @ Report { pending, copied, scans, refused, .. } = &mirror.report();
-        let slowest = report.slowest.as_ref().map(|key| format!("the large key {key} dominates the lag"));
-        let (lag_ms, remark) = (lag_ms(report), problem(report).or(slowest));
-        let state = match lag_ms.filter(|_| follows) {
-            None => "copying",
-            Some(ms) if ms > IN_STEP_MS || report.trouble.is_some() => "following, behind",
-            Some(_) if is_incomplete || *refused > 0 || report.drift.is_some() => "following, incomplete",
-            Some(_) => "following, in step",
-        };
-        if json && state.ends_with("in step") && !std::mem::replace(&mut was_in_step, true) {
-            say(json!({ "in_step": true }));
-        }
-        let amount = lag_ms.filter(|_| follows).map_or(format!("{copied} keys"), |ms| format!("lag {ms} ms"));
-        let line = format!("{state}, {amount}{}", remark.as_ref().map_or(String::new(), |it| format!("; {it}")));
-        let kind = Some((state, remark.is_some(), report.trouble.is_some()));
-        let is_due = logged.elapsed() >= REPORT_PERIOD * if json { 1 } else { 60 };
-        if is_due || !json && std::mem::replace(&mut last, kind) != kind {
-            logged = Instant::now();
-            progress.show(&line);
-            if json && follows {
-                say(json!({
-                    "lag_ms": lag_ms, "pending": pending, "copied": copied, "scans": scans, "refused": refused,
-                    "trouble": remark,
-                }));
-            }
-        }
-        progress.show_often(&line);
-        sleep(SHOW_PERIOD).await;
-    }
-}
-
-/// Tells the source about a mirror that has a name.
-struct Reporter {
-    source: Endpoint,
-    name: Option<String>,
-    target: String,
-}
-
-impl Reporter {
-    async fn send(&mut self, report: &Report, trouble: &str) -> Result<(), Error> {
-        let Some(name) = &self.name else { return Ok(()) };
-        let numbers = [lag_ms(report).map_or(-1, |ms| ms as i64), report.pending as i64, report.refused as i64];
-        let [lag, pending, refused] = &numbers.map(|number| number.to_string());
-        let words = ["LARDER", "MIRROR", "REPORT", name, &self.target, lag, pending, refused, trouble];
-        self.source.call(&words).await.map(drop)
-    }
-
-    async fn run(&mut self, mirror: &Mirror) -> Infallible {
-        let mut has_warned = false;
-        loop {
-            let report = mirror.report();
-            if let Err(Error::Fatal(reason)) = self.send(&report, &problem(&report).unwrap_or_default()).await
-                && !std::mem::replace(&mut has_warned, true)
-            {
-                report_warning(format!("status and metrics do not show this mirror: {reason}"));
-            }
-            sleep(REPORT_PERIOD).await;
-        }
-    }
-
-    /// A mirror that has not finished stays in the status, with its reason.
-    async fn end(&mut self, mirror: &Mirror, outcome: &Outcome) -> Result<(), Error> {
-        match (outcome, &self.name) {
-            (Err(error), _) => self.send(&mirror.report(), &error.reason).await,
-            (Ok(()), Some(name)) => self.source.call(&["LARDER", "MIRROR", "FORGET", name]).await.map(drop),
-            (Ok(()), None) => Ok(()),
-        }
     }
 }

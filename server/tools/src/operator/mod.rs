@@ -1,5 +1,5 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove`, `upgrade` and `acknowledge`: they call
-//! subcommands of LARDER and show progress. `events`, `check`, `cordon`, `import`, `export`, `backup`, `restore` and
+//! subcommands of LARDER and show progress. `events`, `check`, `cordon`, `import`, `export`, `promote` (in `standby`), `backup`, `restore` and
 //! `follow` (in `postgres`) have files of their own.
 
 pub mod address;
@@ -14,11 +14,14 @@ mod follow;
 mod follow_keys;
 mod import;
 mod mirror;
+mod mirror_progress;
 mod output;
 pub mod postgres;
+mod replace;
 mod restore;
 mod screen;
 mod signals;
+mod standby;
 mod tls;
 mod url;
 
@@ -77,6 +80,7 @@ pub fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "follow" => postgres::run(&remote, matches).await,
             "export" => export::run(&remote, matches).await,
             "compare" => comparison::run(&mut remote, matches).await,
+            "promote" => standby::run(&mut remote, matches).await,
             "backup" => backup::run(&mut remote, matches).await,
             "restore" => restore::run(&mut remote, matches).await,
             "upgrade" => upgrade(&mut remote, matches.get_flag("finish")).await,
@@ -189,6 +193,26 @@ impl Remote {
     }
 }
 
+/// A node's status, and what only the cluster's keys say.
+#[derive(serde::Serialize)]
+struct ShownStatus<'a> {
+    #[serde(flatten)]
+    status: &'a Status,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    standby: Option<standby::Standby>,
+}
+
+impl<'a> ShownStatus<'a> {
+    async fn of(remote: &mut Remote, status: &'a Status) -> Self {
+        Self { status, standby: standby::Standby::find(remote).await }
+    }
+
+    fn to_text(&self, verbose: bool) -> String {
+        let standby = self.standby.as_ref().map(|standby| format!("\n{}", standby.describe()));
+        format!("{}{}", self.status.to_text(verbose).trim_end(), standby.unwrap_or_default())
+    }
+}
+
 async fn status(remote: &mut Remote, verbose: bool) -> Outcome {
     let mut status = remote.status().await?;
     for _ in 0..HANDOVER_RETRIES {
@@ -201,10 +225,8 @@ async fn status(remote: &mut Remote, verbose: bool) -> Outcome {
         tokio::time::sleep(HANDOVER_PAUSE).await;
         status = remote.status().await?;
     }
-    match remote.json {
-        true => say(serde_json::to_string_pretty(&status).map_err(failed)?),
-        false => say(status.to_text(verbose).trim_end()),
-    }
+    let shown = ShownStatus::of(remote, &status).await;
+    say(if remote.json { serde_json::to_string_pretty(&shown).map_err(failed)? } else { shown.to_text(verbose) });
     if status.is_healthy() { Ok(()) } else { Err(Failure::Unhealthy.because("")) }
 }
 
@@ -213,8 +235,10 @@ async fn watch(remote: &mut Remote, verbose: bool) -> Outcome {
     let screen = Screen::new(remote.json);
     loop {
         let text = match remote.status().await {
-            Ok(status) if remote.json => serde_json::to_string(&status).map_err(failed)?,
-            Ok(status) => status.to_text(verbose),
+            Ok(status) if remote.json => {
+                serde_json::to_string(&ShownStatus::of(remote, &status).await).map_err(failed)?
+            }
+            Ok(status) => ShownStatus::of(remote, &status).await.to_text(verbose),
             Err(ExitError { failure: Failure::Unreachable, reason }) if remote.json => {
                 json!({ "unreachable": reason }).to_string()
             }

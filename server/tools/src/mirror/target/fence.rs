@@ -1,25 +1,26 @@
 //! Keeps a write that was given up from taking effect after a later one.
 //!
-//! Writes are transactions under a WATCH of the marker key, and each new session first changes that key. The WATCH for
-//! a transaction ends the pipeline of the previous one, so it costs no round trip. A Redis Cluster has no transactions
-//! across slots: there, a new session kills the connections of all earlier ones.
+//! Writes are transactions under a WATCH of the marker key, and each of them changes that key. The WATCH for a
+//! transaction ends the pipeline of the previous one, so it costs no round trip. A *sharded* target, such as a Redis
+//! Cluster, has no transactions across slots: there, a new session kills the connections of all earlier ones.
 
+use super::counters::{count_writes, process_of};
 use super::marker::Marker;
 use crate::endpoint::Endpoint;
 use crate::endpoint::link::{Command, Reply, command, reply_of, text_of};
-use crate::mirror::model::{Error, LEASE_KEY, MARKER_KEY, Result};
+use crate::mirror::model::{Error, LEASE_KEY, MARKER_KEY, PART_PREFIX, Result};
 use bytes::Bytes;
+use larder_base::clock;
 use larder_client::Value;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const LEASE_MS: &str = "10000";
 const LEASE_POLL_PERIOD: Duration = Duration::from_millis(100);
-/// How long a Redis Cluster is written to without a look at the marker.
-const TRUST_PERIOD: Duration = Duration::from_secs(2);
+const UNFENCED: &str =
+    "Without transactions across slots, only CLIENT SETNAME, LIST and KILL can fence a delayed write";
 const CONNECTION_NAME: &str = "larder-mirror-writer";
 /// Runs commands, each preceded by its length, if the marker has the value of the first argument.
-const RUN_DESPITE_OOM: &str = "#!lua flags=allow-oom
-if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return false end
+const RUN_DESPITE_OOM: &str = "if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return false end
 local replies, at = {}, 2
 while ARGV[at] do
   replies[#replies + 1] = redis.call(unpack(ARGV, at + 1, at + ARGV[at]))
@@ -30,17 +31,58 @@ return replies";
 pub struct Fence {
     /// Not for reading values: their EXEC would end the WATCH.
     pub endpoint: Endpoint,
+    /// The marker that this mirror writes.
+    pub marker: Marker,
     /// The marker as it was last read or written. Empty if there is none.
     value: Bytes,
     /// The session that has fenced all others.
     session: Option<u64>,
-    /// When the pipeline was sent that last found the marker unchanged.
-    confirmed: Instant,
+    pub is_sharded: bool,
+}
+
+/// Whether an endpoint refuses transactions across slots. A proxy may do so without saying that it is a cluster.
+pub async fn is_sharded(endpoint: &mut Endpoint) -> Result<bool> {
+    endpoint.open().await?;
+    if endpoint.is_larder() || endpoint.instance().is_cluster() {
+        return Ok(!endpoint.is_larder());
+    }
+    let reads = ["a", "b"].map(|tag| command!["EXISTS", format!("{PART_PREFIX}{tag}}}")]);
+    let replies = endpoint.send_to(0, [vec![command!["MULTI"]], reads.into(), vec![command!["EXEC"]]].concat()).await?;
+    Ok(replies.iter().any(|reply| reply.as_ref().is_err_and(|error| error.contains("CROSSSLOT"))))
+}
+
+/// Names the connections of a session, and returns for each server the commands that kill others of that name.
+pub async fn other_writers(endpoint: &mut Endpoint) -> Result<Vec<Vec<Command>>> {
+    let (name, nobody, mut kills) = (format!(" name={CONNECTION_NAME} "), i64::MAX.to_string(), Vec::new());
+    // CLIENT KILL spares the connection that sends it.
+    let kill = |id: &str| command!["CLIENT", "KILL", "ID", id];
+    let commands = vec![command!["CLIENT", "SETNAME", CONNECTION_NAME], kill(&nobody), command!["CLIENT", "LIST"]];
+    for replies in endpoint.exchange(vec![commands; endpoint.servers().len()]).await? {
+        let list = replies.into_iter().try_fold(Value::Null, |_, reply| endpoint.require(reply));
+        let list = list.map(|list| text_of(&list)).and_then(|list| match list.contains(&name) {
+            true => Ok(list),
+            false => Err(Error::Fatal(format!("{endpoint}: CLIENT LIST does not show this connection"))),
+        });
+        let list = list.map_err(|error| match error {
+            Error::Fatal(reason) => Error::Fatal(format!("{reason}. {UNFENCED}")),
+            error => error,
+        })?;
+        let writers = list.lines().filter(|line| line.contains(&name));
+        kills.push(writers.filter_map(|line| line.strip_prefix("id=")?.split(' ').next()).map(kill).collect());
+    }
+    Ok(kills)
+}
+
+/// Kills the connections of other sessions to a sharded target.
+pub async fn kill_other_writers(endpoint: &mut Endpoint) -> Result<()> {
+    let kills = other_writers(endpoint).await?;
+    endpoint.exchange(kills).await?.into_iter().flatten().try_for_each(|reply| endpoint.require(reply).map(drop))
 }
 
 impl Fence {
-    pub fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, value: Bytes::new(), session: None, confirmed: Instant::now() }
+    pub fn new(endpoint: Endpoint, holder: String) -> Self {
+        let marker = Marker { holder, ..Marker::default() };
+        Self { endpoint, marker, value: Bytes::new(), session: None, is_sharded: false }
     }
 
     pub fn is_held(&self) -> bool {
@@ -65,16 +107,16 @@ impl Fence {
         Ok(found.as_bytes().map(|text| serde_json::from_slice(text).unwrap_or_default()))
     }
 
-    /// When the lease expires, if there is one.
+    /// The time until the lease expires, if there is one.
     pub async fn lease(&mut self) -> Result<Option<i64>> {
-        Ok(self.ask(vec![command!["PEXPIRETIME", LEASE_KEY]]).await?.as_i64().filter(|at| *at >= 0))
+        Ok(self.ask(vec![command!["PTTL", LEASE_KEY]]).await?.as_i64().filter(|ms| *ms >= 0))
     }
 
     /// Waits until the lease of another mirror has lapsed. Fails if it is renewed.
     pub async fn outwait_lease(&mut self) -> Result<()> {
-        let first = self.lease().await?;
-        while let Some(expiry) = self.lease().await? {
-            if Some(expiry) != first {
+        let mut before = i64::MAX;
+        while let Some(left) = self.lease().await? {
+            if left > std::mem::replace(&mut before, left) {
                 return Err(Error::Fatal(format!("another mirror is writing to {}. Stop it first", self.endpoint)));
             }
             tokio::time::sleep(LEASE_POLL_PERIOD).await;
@@ -83,52 +125,54 @@ impl Fence {
     }
 
     /// Replaces the marker that [`Fence::watch`] has read, and takes the lease.
-    pub async fn take(&mut self, marker: &Marker) -> Result<()> {
-        let value = Bytes::from(serde_json::json!(marker).to_string());
-        // The connections get their name first, so that the next session to change the marker finds them.
-        self.other_writers().await?;
-        self.control(vec![command!["SET", MARKER_KEY, value], renewal()], value).await?;
-        let kills = self.other_writers().await?;
-        for reply in self.endpoint.exchange(kills).await?.into_iter().flatten() {
-            self.endpoint.require(reply)?;
+    pub async fn take(&mut self) -> Result<()> {
+        self.marker.fences += 1;
+        if self.is_sharded {
+            // The connections get their name first, so that the next session to change the marker finds them.
+            other_writers(&mut self.endpoint).await?;
+        }
+        self.renew().await?;
+        if self.is_sharded {
+            kill_other_writers(&mut self.endpoint).await?;
         }
         self.session = Some(self.endpoint.sessions);
         Ok(())
     }
 
-    /// Names this session's connections to a Redis Cluster, and returns the commands that kill others of that name.
-    async fn other_writers(&mut self) -> Result<Vec<Vec<Command>>> {
-        let mut kills = Vec::new();
-        if !self.endpoint.instance().is_cluster() {
-            return Ok(kills);
-        }
-        let (name, nobody) = (format!(" name={CONNECTION_NAME} "), i64::MAX.to_string());
-        // CLIENT KILL spares the connection that sends it.
-        let kill = |id: &str| command!["CLIENT", "KILL", "ID", id];
-        let commands = vec![command!["CLIENT", "SETNAME", CONNECTION_NAME], kill(&nobody), command!["CLIENT", "LIST"]];
-        for replies in self.endpoint.exchange(vec![commands; self.endpoint.servers().len()]).await? {
-            let list = text_of(&replies.into_iter().try_fold(Value::Null, |_, reply| self.endpoint.require(reply))?);
-            let writers = list.lines().filter(|line| line.contains(&name));
-            kills.push(writers.filter_map(|line| line.strip_prefix("id=")?.split(' ').next()).map(kill).collect());
-        }
-        Ok(kills)
-    }
-
     pub async fn renew(&mut self) -> Result<()> {
-        self.control(vec![renewal()], self.value.clone()).await
+        self.marker.renewed_ms = clock::unix_ms();
+        self.control(vec![command!["SET", LEASE_KEY, "1", "PX", LEASE_MS]], Some(self.marker.clone())).await
     }
 
-    async fn control(&mut self, commands: Vec<Command>, next_value: Bytes) -> Result<()> {
-        let error = self.transact(commands, next_value).await?.into_iter().find_map(Reply::err);
+    async fn control(&mut self, commands: Vec<Command>, marker: Option<Marker>) -> Result<()> {
+        let error = self.transact(commands, marker).await?.into_iter().find_map(Reply::err);
         error.map_or(Ok(()), |error| Err(self.endpoint.refusal(&error)))
     }
 
-    /// Runs commands at the marker's server, unless the marker has changed. They leave it at `next_value`. If the
-    /// server lacks the memory or a command for the transaction, that is the reply to each.
-    async fn transact(&mut self, commands: Vec<Command>, next_value: Bytes) -> Result<Vec<Reply>> {
-        let (count, sent, session) = (commands.len(), Instant::now(), self.session.take());
-        let script = self.script(&commands);
-        let mut replies = self.at_marker(transaction(commands)).await?;
+    /// Enters the writes among commands for a shard into a marker's ledger.
+    fn announce(&self, marker: &mut Marker, shard: usize, writes: u64) {
+        if let Some(run_id) = self.endpoint.run_id_of(shard) {
+            marker.writes.add(process_of(&run_id), writes as i64);
+        }
+    }
+
+    /// Replaces or deletes the marker and runs commands at its server, unless it has changed. The first reply is that
+    /// of the marker. If the server lacks the memory or a command for the transaction, that is the reply to each.
+    async fn transact(&mut self, commands: Vec<Command>, mut marker: Option<Marker>) -> Result<Vec<Reply>> {
+        // Before Redis 7, a script that has written once may go on at a full server.
+        let deletes = marker.is_none() || self.endpoint.instance().is_before_redis_7();
+        let mut all = Vec::from_iter(deletes.then(|| command!["DEL", MARKER_KEY]));
+        let mut next_value = Bytes::new();
+        if let Some(marker) = &mut marker {
+            let writes = all.len() as u64 + 1 + count_writes(&commands);
+            self.announce(marker, self.endpoint.shard_of(MARKER_KEY.as_bytes()), writes);
+            next_value = serde_json::json!(marker).to_string().into();
+            all.push(command!["SET", MARKER_KEY, next_value]);
+        }
+        let skipped = all.len() - 1;
+        all.extend(commands);
+        let (count, session, script) = (all.len(), self.session.take(), self.script(&all));
+        let mut replies = self.at_marker(transaction(all)).await?;
         let mut result = replies.remove(count + 1).map_err(|error| {
             let cause = replies.iter().find_map(|reply| reply.as_ref().err()).unwrap_or(&error);
             cause.trim_start_matches("EXECABORT Transaction discarded because of: ").to_owned()
@@ -139,9 +183,10 @@ impl Fence {
         }
         if matches!(result, Ok(Value::Array(_))) {
             self.value = next_value;
+            self.marker = marker.unwrap_or_else(|| self.marker.clone());
         }
         let is_watched = matches!(replies.as_slice(), [.., Ok(_), marker] if self.is_own(marker));
-        let results = match result {
+        let mut results = match result {
             Ok(Value::Array(all)) if is_watched && all.len() == count => all.into_iter().map(reply_of).collect(),
             Err(error) if is_watched && (error.starts_with("OOM") || error.starts_with("ERR unknown command")) => {
                 vec![Err(error); count]
@@ -149,8 +194,8 @@ impl Fence {
             Err(error) => return Err(self.endpoint.refusal(&error)),
             Ok(_) => return Err(self.interrupted()),
         };
-        (self.session, self.confirmed) = (session, sent);
-        Ok(results)
+        self.session = session;
+        Ok(results.split_off(skipped))
     }
 
     /// The same as a script, if the commands only delete keys or set the mirror's own. These must pass at a full target
@@ -166,10 +211,11 @@ impl Fence {
             arguments.push(command.len().to_string().into());
             arguments.extend_from_slice(command);
         }
-        Some([command!["EVAL", RUN_DESPITE_OOM, keys.len().to_string()], keys, arguments].concat())
+        let flags = if self.endpoint.instance().is_before_redis_7() { "" } else { "#!lua flags=allow-oom\n" };
+        Some([command!["EVAL", [flags, RUN_DESPITE_OOM].concat(), keys.len().to_string()], keys, arguments].concat())
     }
 
-    /// Runs a pipeline at each primary, in one round trip.
+    /// Runs a pipeline at each primary. That takes one round trip, and two if the target is sharded.
     pub async fn write(&mut self, mut pipelines: Vec<Vec<Command>>) -> Result<Vec<Vec<Reply>>> {
         if !self.is_held() {
             return Err(self.interrupted());
@@ -177,30 +223,21 @@ impl Fence {
         if pipelines.iter().all(Vec::is_empty) {
             return Ok(Vec::new());
         }
-        if !self.endpoint.instance().is_cluster() {
-            return Ok(vec![self.transact(pipelines.remove(0), self.value.clone()).await?]);
+        let mut marker = self.marker.clone();
+        if !self.is_sharded {
+            return Ok(vec![self.transact(pipelines.remove(0), Some(marker)).await?.split_off(1)]);
         }
-        if self.confirmed.elapsed() > TRUST_PERIOD {
-            self.renew().await?;
+        for (shard, commands) in pipelines.iter().enumerate() {
+            self.announce(&mut marker, shard, count_writes(commands));
         }
-        let (shard, sent) = (self.endpoint.shard_of(MARKER_KEY.as_bytes()), Instant::now());
-        pipelines[shard].push(command!["GET", MARKER_KEY]);
-        let mut replies = self.endpoint.exchange(pipelines).await?;
-        if !replies[shard].pop().is_some_and(|marker| self.is_own(&marker)) {
-            self.session = None;
-            return Err(self.interrupted());
-        }
-        self.confirmed = sent;
-        Ok(replies)
+        self.control(Vec::new(), Some(marker)).await?;
+        self.endpoint.exchange(pipelines).await
     }
 
     /// Deletes the lease, and the marker unless it is kept.
     pub async fn release(&mut self, keeps_marker: bool) -> Result<()> {
         self.session = None;
-        match keeps_marker {
-            true => self.control(vec![command!["DEL", LEASE_KEY]], self.value.clone()).await,
-            false => self.control(vec![command!["DEL", LEASE_KEY, MARKER_KEY]], Bytes::new()).await,
-        }
+        self.control(vec![command!["DEL", LEASE_KEY]], keeps_marker.then(|| self.marker.clone())).await
     }
 
     fn is_own(&self, marker: &Reply) -> bool {
@@ -216,8 +253,4 @@ fn transaction(mut commands: Vec<Command>) -> Vec<Command> {
     commands.insert(0, command!["MULTI"]);
     commands.extend([command!["EXEC"], command!["WATCH", MARKER_KEY], command!["GET", MARKER_KEY]]);
     commands
-}
-
-fn renewal() -> Command {
-    command!["SET", LEASE_KEY, "1", "PX", LEASE_MS]
 }

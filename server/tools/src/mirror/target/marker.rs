@@ -1,13 +1,18 @@
 //! The value of the marker key, and the rules by which a mirror may take a target.
 
+use super::ledger::{Calls, LONG_ABSENCE, Ledger};
 use crate::endpoint::{Cursor, Endpoint};
 use crate::mirror::model::{Error, Identity, Key, Result, Scope, Store};
+use larder_base::clock;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// What a mirror asks of its target.
 #[derive(Debug, Clone)]
 pub struct Claim {
     pub source: Identity,
+    /// For how long the source has been running, if it says.
+    pub source_uptime: Option<Duration>,
     pub scope: Scope,
     pub replace: bool,
     pub accept_loss: bool,
@@ -26,17 +31,46 @@ pub struct Marker {
     /// The mirror process that may write, and how often it has fenced its earlier connections.
     pub holder: String,
     pub fences: u64,
+    pub writes: Ledger,
+    /// Whether a mirror has stopped for the writes of clients.
+    pub is_in_use: bool,
+    /// When the lease was last renewed, and the time before which the target has all writes of the source.
+    pub renewed_ms: u64,
+    pub synced_ms: Option<u64>,
 }
 
 impl Marker {
     pub fn scope(&self) -> Scope {
         Scope { database: self.database, prefix: self.prefix.clone().into() }
     }
+
+    /// Whether clients may use other keys of the target.
+    pub(super) fn is_shared(&self) -> bool {
+        self.scope() != Scope::default()
+    }
+
+    /// For how long no mirror has renewed it, by this machine's clock.
+    pub fn age(&self) -> Duration {
+        Duration::from_millis(clock::unix_ms().saturating_sub(self.renewed_ms))
+    }
+}
+
+/// The error by which a mirror leaves a target to its clients.
+pub(super) fn in_use(target: &Endpoint, objection: &str) -> Error {
+    Error::Fatal(format!(
+        "{target} is left as it is: {objection} while the source or the mirror was away. To keep it as the primary, \
+         run `larder promote` with its URL. To overwrite it, start again with --replace"
+    ))
 }
 
 impl Claim {
-    /// The marker that replaces `found`, without a holder. Only reads.
-    pub(super) async fn admit(&self, target: &mut Endpoint, found: Option<&Marker>) -> Result<Marker> {
+    /// The marker that replaces `found`, without a holder. Only reads. `calls` are the target's counters.
+    pub(super) async fn admit(
+        &self,
+        target: &mut Endpoint,
+        found: Option<&Marker>,
+        calls: Option<Calls>,
+    ) -> Result<Marker> {
         let Identity { id: source, mut losses } = self.source.clone();
         if let Some(found) = found {
             let is_same = found.source == source;
@@ -46,6 +80,16 @@ impl Claim {
                     false => "is a copy of another cluster, or of a server that has restarted since",
                 };
                 return Err(Error::Fatal(format!("{target} {why}. To overwrite it all the same, give --accept-loss")));
+            }
+            // A source that has restarted since may have been down with the mirror.
+            let was_away = found.renewed_ms > 0
+                && found.age() >= LONG_ABSENCE
+                && self.source_uptime.is_some_and(|uptime| uptime < found.age());
+            let objection = found.writes.judge(calls.as_ref()).objection(found.is_shared(), was_away);
+            if let Some(objection) = objection.or(found.is_in_use.then_some("clients may have written there"))
+                && !self.replace
+            {
+                return Err(in_use(target, objection));
             }
             losses = losses.max(if is_same { found.losses } else { 0 });
         }
@@ -69,7 +113,15 @@ impl Claim {
             }
         }
         let (database, prefix) = (self.scope.database, String::from_utf8_lossy(&self.scope.prefix).into_owned());
-        Ok(Marker { source, losses, database, prefix, foreign_libraries, ..Marker::default() })
+        Ok(Marker {
+            source,
+            losses,
+            database,
+            prefix,
+            foreign_libraries,
+            writes: Ledger::new(calls),
+            ..Marker::default()
+        })
     }
 }
 

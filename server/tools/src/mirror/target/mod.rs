@@ -1,26 +1,37 @@
 //! An endpoint that one mirror has claimed, and alone writes to.
 
-mod evictions;
+mod counters;
 mod fence;
+pub mod fitness;
 mod indexes;
+mod ledger;
 mod marker;
+mod parts;
 mod payload;
+pub mod promotion;
+mod updates;
 mod writes;
 
-use self::evictions::Evictions;
+use self::counters::Counters;
 use self::fence::Fence;
-use self::marker::{Marker, first_key};
+use self::ledger::LONG_ABSENCE;
+use self::marker::{first_key, in_use};
+use self::parts::Parts;
 use self::payload::Dialect;
-use super::model::{Definitions, Error, Item, Key, LEASE_KEY, MARKER_KEY, Read, Result, Scope, Sink, Store, Written};
-use crate::endpoint::info;
-use crate::endpoint::link::{command, text_of};
+use super::equality::Tolerance;
+use super::model::{
+    ABSENCE_MIN, Base, Contact, Definitions, Error, Health, Item, Key, LEASE_KEY, MARKER_KEY, Read, Result, Scope,
+    Sink, Store, Update, Written,
+};
+use crate::endpoint::link::command;
 use crate::endpoint::{Cursor, Endpoint};
 use crate::indexes::Indexes;
 use bytes::Bytes;
+use larder_base::clock;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
-pub use marker::Claim;
+pub use marker::{Claim, Marker};
 
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(20);
 const NOTICE_DELAY: Duration = Duration::from_secs(4);
@@ -32,42 +43,50 @@ pub struct Target {
     reader: Endpoint,
     fence: Fence,
     claim: Claim,
-    marker: Marker,
     dialect: Dialect,
     /// The generation of the fence's endpoint when the marker was last written. `None` until it is claimed.
     generation: Option<u64>,
     /// Whether keys may have been lost, and the caller does not know yet.
     owes_reset: bool,
-    warnings: Vec<String>,
-    evictions: Evictions,
+    counters: Counters,
+    /// The writes that were not this mirror's as of an instant. They enter the ledger if the source answers after it.
+    foreign: Option<(Vec<(String, i64)>, Instant)>,
+    /// The rest of the large value that is being written.
+    parts: Option<Parts>,
     /// The search indexes that this mirror has last copied.
     copied_indexes: Indexes,
 }
 
 impl Target {
-    /// Writes the marker and takes the lease. A refusal leaves the target untouched.
-    pub async fn claim(endpoint: Endpoint, claim: Claim) -> Result<Self> {
-        if endpoint.instance().is_replica() {
-            return Err(Error::Fatal(format!(
-                "{endpoint} is a replica. Give its primary, or send it REPLICAOF NO ONE"
-            )));
-        }
-        if endpoint.instance().major_version("redis_version").is_some_and(|major| major < 7) {
-            return Err(Error::Fatal(format!("{endpoint} is too old: a target needs Redis 7.0 or later")));
-        }
+    fn new(endpoint: Endpoint, claim: Claim) -> Result<Self> {
+        fitness::refusal(&endpoint).map_or(Ok(()), |reason| Err(Error::Fatal(reason)))?;
         let holder = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
-        let mut target = Self {
-            fence: Fence::new(endpoint.another()),
+        Ok(Self {
+            fence: Fence::new(endpoint.another(), holder),
             reader: endpoint,
             claim,
-            marker: Marker { holder, ..Marker::default() },
             dialect: Dialect::default(),
             generation: None,
             owes_reset: false,
-            warnings: Vec::new(),
-            evictions: Evictions::default(),
+            counters: Counters::default(),
+            foreign: None,
+            parts: None,
             copied_indexes: Indexes::default(),
-        };
+        })
+    }
+
+    /// Fails if a claim would be refused for what the target has. Only reads.
+    pub async fn check(endpoint: Endpoint, claim: Claim) -> Result<()> {
+        let mut target = Self::new(endpoint, claim)?;
+        target.fence.endpoint.open().await?;
+        let found = target.fence.watch().await?;
+        target.inspect().await?;
+        target.admit(found.as_ref()).await
+    }
+
+    /// Writes the marker and takes the lease. A refusal leaves the target untouched.
+    pub async fn claim(endpoint: Endpoint, claim: Claim) -> Result<Self> {
+        let mut target = Self::new(endpoint, claim)?;
         let notice = format!("waiting for {}: it has an earlier mirror's lease, is paused, or is busy", target.reader);
         let (begun, mut notifier) = (Instant::now(), tokio::task::JoinSet::new());
         notifier.spawn(async move {
@@ -82,20 +101,19 @@ impl Target {
         }
     }
 
-    pub fn warnings(&self) -> Vec<String> {
-        self.warnings.clone()
-    }
-
     /// Ends the lease. Without the marker, the target belongs to its clients. May be repeated after an error.
     pub async fn release(&mut self, keeps_marker: bool) -> Result<()> {
         self.fence.endpoint.open().await?;
         match self.fence.watch().await? {
-            Some(found) if found.holder != self.marker.holder => return Ok(()),
-            // A write may still be under way.
-            Some(_) => self.take().await?,
-            None => {}
+            Some(found) if found.holder != self.fence.marker.holder => Ok(()),
+            Some(found) => {
+                // A write may still be under way.
+                self.fence.marker.writes = found.writes;
+                self.fence.take().await?;
+                self.fence.release(keeps_marker).await
+            }
+            None => self.fence.release(false).await,
         }
-        self.fence.release(keeps_marker).await
     }
 
     pub fn into_endpoint(self) -> Endpoint {
@@ -122,30 +140,59 @@ impl Target {
         if is_claimed {
             // It may be connected to the server that has just failed.
             self.reader.close();
+            self.counters.forget_queries();
+            self.foreign = None;
             self.owes_reset |= has_changed || found.is_none();
         }
         self.inspect().await?;
         match found {
-            Some(found) if found.holder == self.marker.holder => {}
-            None if is_claimed => self.check_emptied(has_changed).await?,
+            Some(found) if found.holder == self.fence.marker.holder => self.fence.marker.writes = found.writes,
+            None if is_claimed => {
+                self.check_emptied(has_changed).await?;
+                self.fence.marker.writes = ledger::Ledger::new(self.counters.read(&mut self.reader, true).await?);
+            }
             Some(_) if !has_changed => return Err(Error::Fatal(format!("another mirror has taken {}", self.reader))),
             // After a restart, the marker may also be that of an earlier mirror.
             found => {
                 self.fence.outwait_lease().await?;
-                self.evictions.count(&mut self.reader).await?;
-                let admitted = self.claim.admit(&mut self.reader, found.as_ref()).await?;
-                self.marker = Marker { holder: self.marker.holder.clone(), fences: self.marker.fences, ..admitted };
+                // The earlier mirror may have written until its lease has ended.
+                let found = if found.is_some() { self.fence.watch().await? } else { None };
+                self.admit(found.as_ref()).await?;
             }
         }
-        self.take().await?;
+        self.fence.take().await?;
         // The flags were given for the target as it was at the start.
         (self.generation, self.claim.replace, self.claim.accept_loss) = (Some(generation), false, false);
         Ok(())
     }
 
-    async fn take(&mut self) -> Result<()> {
-        self.marker.fences += 1;
-        self.fence.take(&self.marker).await
+    async fn admit(&mut self, found: Option<&Marker>) -> Result<()> {
+        let calls = self.counters.read(&mut self.reader, true).await?;
+        let admitted = self.claim.admit(&mut self.reader, found, calls).await?;
+        let Marker { holder, fences, .. } = std::mem::take(&mut self.fence.marker);
+        self.fence.marker = Marker { holder, fences, ..admitted };
+        Ok(())
+    }
+
+    /// Fails if clients may have moved here while the source was away.
+    async fn check_writes(&mut self, source: Contact) -> Result<()> {
+        let was_away = source.absence >= ABSENCE_MIN;
+        let marker = &mut self.fence.marker;
+        let is_confirmed = |(_, read): &mut (_, Instant)| !was_away && read.elapsed() > source.silence;
+        if let Some((excess, _)) = self.foreign.take_if(is_confirmed) {
+            excess.into_iter().for_each(|(process, calls)| marker.writes.add(process, calls));
+            marker.writes.retain(|process| self.counters.is_present(process));
+        }
+        // Through the connection that writes, so that its node is not asked in the background.
+        let calls = self.counters.read(&mut self.fence.endpoint, was_away).await?;
+        if !was_away {
+            self.foreign = self.foreign.take().or(calls.map(|calls| (marker.writes.excess(&calls), Instant::now())));
+            return Ok(());
+        }
+        let evidence = marker.writes.judge(calls.as_ref());
+        let objection = evidence.objection(marker.is_shared(), source.absence >= LONG_ABSENCE);
+        marker.is_in_use |= objection.is_some();
+        objection.map_or(Ok(()), |objection| Err(in_use(&self.reader, objection)))
     }
 
     /// Fails unless the marker has vanished together with the keys, rather than by a promotion.
@@ -181,6 +228,7 @@ impl Target {
         if let Some(error) = tried.drain(..4).filter_map(|reply| reply.err()).find(|error| !error.starts_with("OOM")) {
             return Err(self.reader.refusal(&error));
         }
+        self.fence.is_sharded = fence::is_sharded(&mut self.reader).await?;
         let endpoint = &mut self.fence.endpoint;
         if let Some(only) = self.claim.scope.database
             && !endpoint.has_database(only).await?
@@ -188,29 +236,24 @@ impl Target {
             return Err(Error::Fatal(format!("{endpoint} has no database {only}")));
         }
         let questions = vec![
-            command!["CONFIG", "GET", "proto-max-bulk-len", "client-query-buffer-limit"],
-            command!["INFO", "memory"],
+            command!["CONFIG", "GET", "proto-max-bulk-len"],
+            command!["CONFIG", "GET", "client-query-buffer-limit"],
             // Reads of the marker must count as its use, or it would be evicted first.
             command!["CLIENT", "NO-TOUCH", "OFF"],
         ];
         let answers = endpoint.exchange(vec![questions; endpoint.servers().len()]).await?;
         let least = |name: &str| -> Option<usize> {
-            answers.iter().filter_map(|shard| shard[0].as_ref().ok()?.get(name)?.as_str()?.parse().ok()).min()
+            answers.iter().flatten().filter_map(|reply| reply.as_ref().ok()?.get(name)?.as_str()?.parse().ok()).min()
         };
         let buffer_bytes = least("client-query-buffer-limit").unwrap_or(1 << 30) / 2;
         self.dialect = Dialect {
             is_larder: endpoint.is_larder(),
+            is_redis_6: endpoint.instance().is_before_redis_7() && !endpoint.is_larder(),
             is_valkey_9: endpoint.instance().major_version("valkey_version") >= Some(9),
             has_blessings: endpoint.is_larder() && tried[0].as_ref().err().is_none_or(|error| error.starts_with("OOM")),
             argument_bytes: least("proto-max-bulk-len").unwrap_or(usize::MAX).min(buffer_bytes),
             batch_bytes: BATCH_BYTES_MAX.min(buffer_bytes),
         };
-        self.warnings = Vec::from_iter(answers.iter().find_map(|shard| {
-            let memory = text_of(shard[1].as_ref().ok()?);
-            let policy: String = info::field(&memory, "maxmemory_policy")?;
-            (info::field::<u64>(&memory, "maxmemory")? > 0 && policy != "noeviction")
-                .then(|| format!("{endpoint} evicts keys when it is full ({policy}), and then differs from the source"))
-        }));
         Ok(())
     }
 }
@@ -226,6 +269,10 @@ impl Store for Target {
     async fn read(&mut self, keys: &[Key]) -> Result<Vec<Read>> {
         self.hold().await?;
         self.reader.read(keys).await
+    }
+
+    fn tolerance(&self) -> Tolerance {
+        self.reader.tolerance()
     }
 
     async fn libraries(&mut self) -> Result<Vec<Bytes>> {
@@ -249,9 +296,24 @@ impl Sink for Target {
         Ok([refused, Box::pin(self.write_indexes(&definitions.indexes)).await?].concat())
     }
 
-    async fn keep_alive(&mut self) -> Result<u64> {
+    async fn write_part(&mut self, key: &Key, item: &Item, is_first: bool) -> Result<Option<Written>> {
+        let parts = self.parts.take();
         self.hold().await?;
-        let (renewed, evicted) = tokio::join!(self.fence.renew(), self.evictions.count(&mut self.reader));
-        renewed.and(evicted)
+        self.write_next_part(key, item, parts.filter(|_| !is_first)).await
+    }
+
+    async fn update(&mut self, updates: &[(Key, Base, Update)]) -> Result<Vec<Option<u64>>> {
+        self.hold().await?;
+        self.write_updates(updates).await
+    }
+
+    async fn keep_alive(&mut self, source: Contact) -> Result<Health> {
+        self.hold().await?;
+        self.check_writes(source).await?;
+        // That may have opened a new session.
+        self.hold().await?;
+        self.fence.marker.synced_ms = source.lag.map(|lag| clock::unix_ms().saturating_sub(lag.as_millis() as u64));
+        self.fence.renew().await?;
+        Ok(self.counters.health())
     }
 }

@@ -3,12 +3,13 @@
 use crate::endpoint::link::{Command, command};
 use crate::mirror::model::{Item, Key};
 use bytes::Bytes;
-use larder_protocol::slot_of;
-use larder_rdb::{self as rdb, Malformed, Reader, Writer, module, rewrite, valkey};
+use larder_keyspace::collections::stream::elements_of;
+use larder_rdb::stream::Stream;
+use larder_rdb::{self as rdb, Reader, Writer, module, rewrite, valkey};
 
 const FOOTER_BYTES: usize = 10;
+const VERSION_OF_REDIS_6: u16 = 9;
 const VERSION_OF_VALKEY_9: u16 = 80;
-const PART_BYTES: usize = 512 << 10;
 /// What an argument costs beyond its bytes.
 pub const OVERHEAD_BYTES: usize = 16;
 
@@ -16,6 +17,7 @@ pub const OVERHEAD_BYTES: usize = 16;
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Dialect {
     pub is_larder: bool,
+    pub is_redis_6: bool,
     pub is_valkey_9: bool,
     pub has_blessings: bool,
     pub argument_bytes: usize,
@@ -30,6 +32,7 @@ impl Dialect {
                 writer.raw(&value);
                 rdb::seal_as(VERSION_OF_VALKEY_9, writer)
             }),
+            false if self.is_redis_6 => for_redis_6(body(payload)),
             false => rewrite::portable(payload),
         };
         rewritten.map_or_else(|| payload.clone(), Bytes::from)
@@ -45,15 +48,37 @@ impl Dialect {
         std::iter::once(restore).chain(self.blessing(key, item)).collect()
     }
 
+    /// The commands that give an existing key the TTL and the blessing of an item.
+    pub fn metadata(&self, key: &Key, item: &Item) -> Vec<Command> {
+        let expiry = item
+            .deadline_ms
+            .map_or(command!["PERSIST", key.name], |at| command!["PEXPIREAT", key.name, at.to_string()]);
+        std::iter::once(expiry).chain(self.blessing(key, item)).collect()
+    }
+
     /// A blessing survives an overwrite, so it must also be cleared.
-    pub fn blessing(&self, key: &Key, item: &Item) -> Option<Command> {
+    fn blessing(&self, key: &Key, item: &Item) -> Option<Command> {
         let change = if item.attributes.filter(|_| self.has_blessings)?.is_blessed { "SET" } else { "CLEAR" };
         Some(command!["BLESS", change, key.name, "NO-EVICT"])
     }
 }
 
-fn body(payload: &[u8]) -> &[u8] {
+pub fn body(payload: &[u8]) -> &[u8] {
     &payload[..payload.len().saturating_sub(FOOTER_BYTES)]
+}
+
+/// The payload of one of Larder's values, if Redis 6 has its type.
+fn for_redis_6(body: &[u8]) -> Option<Vec<u8>> {
+    let (&kind, value) = body.split_first()?;
+    let mut writer = Writer::new(if kind == rdb::TYPE_STREAM_2 { rdb::TYPE_STREAM } else { kind });
+    match kind {
+        rdb::TYPE_STREAM_2 => {
+            Stream::read(&mut Reader::new(value), kind).ok()?.write_as(rdb::TYPE_STREAM, &mut writer, elements_of)
+        }
+        ..=rdb::TYPE_STREAM => writer.raw(value),
+        _ => return None,
+    }
+    Some(rdb::seal_as(VERSION_OF_REDIS_6, writer))
 }
 
 /// Adds the likely cause to the error with which a target has refused a payload.
@@ -69,49 +94,4 @@ pub fn explain(payload: &[u8], error: &str) -> String {
         _ => return error.to_owned(),
     };
     format!("{cause} ({error})")
-}
-
-/// A name in the slot of `key`, under which its value is assembled.
-pub fn temporary_name(key: &Key) -> String {
-    let slot = slot_of(&key.name);
-    let tag = (0..u32::MAX).find(|tag| slot_of(tag.to_string().as_bytes()) == slot).unwrap_or_default();
-    format!("larder:mirror:part:{{{tag}}}")
-}
-
-/// Groups of commands that build a collection under `name`. Fails for other types, for encodings that Larder does not
-/// write, and for an element above `argument_bytes`.
-pub fn parts(payload: &[u8], name: &str, argument_bytes: usize) -> Result<Vec<Vec<Command>>, Malformed> {
-    let timed = valkey::translated(body(payload))?;
-    let mut reader = Reader::new(timed.as_deref().unwrap_or(body(payload)));
-    let (verb, strings) = match reader.byte()? {
-        rdb::TYPE_LIST => ("RPUSH", 1),
-        rdb::TYPE_SET => ("SADD", 1),
-        rdb::TYPE_SORTED_SET => ("ZADD", 1),
-        kind if kind == rdb::TYPE_HASH || timed.is_some() => ("HSET", 2),
-        _ => return Err(Malformed),
-    };
-    let (mut parts, mut left) = (Vec::new(), reader.length()?);
-    while left > 0 {
-        let (mut part, mut bytes) = (vec![command![verb, name]], 0);
-        while left > 0 && bytes < PART_BYTES {
-            let mut words = Vec::new();
-            for _ in 0..strings {
-                let word = Some(reader.string()?).filter(|word| word.len() <= argument_bytes).ok_or(Malformed)?;
-                bytes += word.len() + OVERHEAD_BYTES;
-                words.push(Bytes::from(word.into_owned()));
-            }
-            if verb == "ZADD" {
-                words.insert(0, format!("{:e}", reader.double()?).into());
-            } else if timed.is_some() {
-                let at = reader.milliseconds()?;
-                part.extend(
-                    (at != u64::MAX).then(|| command!["HPEXPIREAT", name, at.to_string(), "FIELDS", "1", words[0]]),
-                );
-            }
-            part[0].extend(words);
-            left -= 1;
-        }
-        parts.push(part);
-    }
-    Ok(parts)
 }

@@ -5,12 +5,9 @@ use super::payload::{self, OVERHEAD_BYTES};
 use crate::endpoint::link::{Command, Reply, command, is_unavailable};
 use crate::mirror::model::{Error, Item, Key, Result, Scope, Written};
 use bytes::Bytes;
-use larder_client::Value;
 
 /// A full target refuses a transaction as a whole. It is then offered the small values, and at last only the deletes.
 const SIZE_LIMITS: [usize; 3] = [usize::MAX, 64 << 10, 0];
-/// How long an unfinished value outlives its mirror.
-const PART_TTL_MS: &str = "60000";
 
 struct Write<'a> {
     position: usize,
@@ -86,46 +83,12 @@ impl Target {
         Ok(())
     }
 
-    async fn write_in_parts(&mut self, key: &Key, item: &Item) -> Result<Written> {
-        let (name, limit) = (payload::temporary_name(key), self.dialect.argument_bytes);
-        let Ok(mut parts) = payload::parts(&item.payload, &name, limit) else {
-            return Ok(Written::Refused(format!(
-                "it exceeds {limit} bytes: raise the target's proto-max-bulk-len and client-query-buffer-limit, \
-                 and restart the mirror"
-            )));
-        };
-        let prolong = command!["PEXPIRE", name, PART_TTL_MS];
-        parts.iter_mut().for_each(|part| part.push(prolong.clone()));
-        let expiry =
-            item.deadline_ms.map_or(command!["PERSIST", name], |at| command!["PEXPIREAT", name, at.to_string()]);
-        parts.push(
-            [expiry, command!["RENAME", name, key.name]].into_iter().chain(self.dialect.blessing(key, item)).collect(),
-        );
-        for (number, mut part) in parts.into_iter().enumerate() {
-            part.insert(0, if number == 0 { command!["DEL", name] } else { prolong.clone() });
-            let replies = self.send(vec![(key, part)]).await?.remove(0);
-            let outcome = match self.outcome(&replies)? {
-                _ if number > 0 && replies[0] == Ok(Value::Integer(0)) => {
-                    Written::Deferred("its parts were evicted".into())
-                }
-                Written::Refused(error) => Written::Refused(payload::explain(&item.payload, &error)),
-                outcome => outcome,
-            };
-            if outcome != Written::Done {
-                self.send(vec![(key, vec![command!["DEL", name]])]).await?;
-                return Ok(outcome);
-            }
-            self.fence.renew().await?;
-        }
-        Ok(Written::Done)
-    }
-
-    async fn send(&mut self, groups: Vec<(&Key, Vec<Command>)>) -> Result<Vec<Vec<Reply>>> {
+    pub(super) async fn send(&mut self, groups: Vec<(&Key, Vec<Command>)>) -> Result<Vec<Vec<Reply>>> {
         let (pipelines, places) = self.fence.endpoint.route(groups);
         Ok(places.gather(&self.fence.write(pipelines).await?))
     }
 
-    fn outcome(&self, replies: &[Reply]) -> Result<Written> {
+    pub(super) fn outcome(&self, replies: &[Reply]) -> Result<Written> {
         match replies.iter().find_map(|reply| reply.as_ref().err()) {
             None => Ok(Written::Done),
             Some(error) if is_unavailable(error) || error.starts_with("OOM") => Ok(Written::Deferred(error.clone())),
@@ -141,7 +104,7 @@ impl Target {
             present.retain(|name, had| {
                 let is_replaced = missing.iter().any(|code| library_name(code) == Some(name.as_bytes()));
                 let is_ours = is_replaced || self.claim.scope == Scope::default();
-                is_ours && !code.contains(had) && !self.marker.foreign_libraries.contains(name)
+                is_ours && !code.contains(had) && !self.fence.marker.foreign_libraries.contains(name)
             });
             // Deletes come first, since a function may have moved to another library.
             let deletes = present.keys().map(|name| command!["FUNCTION", "DELETE", name]);

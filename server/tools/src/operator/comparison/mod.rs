@@ -13,7 +13,8 @@ use crate::endpoint::Endpoint;
 use crate::import::{ADVICE, HOLDING, Origin, RELEASING};
 use crate::mirror::copier;
 use crate::mirror::equality::Tolerance;
-use crate::mirror::model::{Result, Scope};
+use crate::mirror::model::{Result, Scope, Store};
+use crate::mirror::target::fitness::obstacles;
 use crate::replies::retry;
 use crate::{Outcome, failed};
 use clap::ArgMatches;
@@ -80,7 +81,8 @@ async fn examine(mut pair: Pair<'_>, watch: Option<Duration>, progress: &Progres
     }
     let servers = if pair.source.is_larder() { Vec::new() } else { pair.source.servers() };
     let unsupported = Some(Unsupported::find(&servers, &commands).await?);
-    Ok(Report { unsupported, reads, ..pair.compare(progress).await? })
+    let way_back = retry(async || obstacles(pair.target, pair.source, pair.scope).await).await?;
+    Ok(Report { unsupported, reads, way_back, ..pair.compare(progress).await? })
 }
 
 /// Prints how a mirror's target differs from its source. Succeeds only if everything was seen equal.
@@ -92,7 +94,10 @@ pub(super) async fn verify(
     json: bool,
     progress: &Progress,
 ) -> Outcome {
-    let tolerance = if source.is_larder() && target.is_larder() { Tolerance::Exact } else { Tolerance::Copied };
+    let tolerance = match target.tolerance() {
+        Tolerance::Exact if !source.is_larder() || !target.is_larder() => Tolerance::Copied,
+        tolerance => tolerance,
+    };
     let report =
         Pair { source, target, scope, tolerance, max_lag: CLOCK_SKEW_MAX, is_mirror: true }.compare(progress).await;
     progress.end();

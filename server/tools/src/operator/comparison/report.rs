@@ -46,6 +46,8 @@ pub(super) struct Report {
     #[serde(flatten)]
     pub copy: BTreeMap<&'static str, u64>,
     pub unsupported: Option<Unsupported>,
+    /// What would limit a mirror to the other server.
+    pub way_back: Vec<String>,
     pub reads: Option<BTreeMap<String, Replies>>,
 }
 
@@ -110,6 +112,7 @@ impl Report {
         self.functions.print("function libraries", &self.target);
         self.indexes.print("search indexes", &self.target);
         self.unsupported.iter().for_each(Unsupported::print);
+        self.way_back.iter().for_each(|obstacle| say(format_args!("for a way back: {obstacle}")));
         for (command, Replies { compared, differences }) in self.reads.iter().flatten() {
             say(format_args!("replies to {command} compared: {compared}"));
             differences.print(&format!("replies to {command}"), &self.target);
@@ -118,7 +121,7 @@ impl Report {
             say(format_args!("{} received no read that can be compared", self.source));
         }
         if self.omitted > 0 {
-            say(format_args!("keys with tags, which a mirror omits: {}", self.omitted));
+            say(format_args!("keys that a mirror omits, such as those with tags: {}", self.omitted));
         }
         if self.ttls_on_hold {
             say("TTLs are on hold until an import finishes");

@@ -1,0 +1,87 @@
+//! `larder promote`, and what `larder status` says of a cluster that is a mirror's target.
+
+use super::Remote;
+use super::url::origin_of;
+use crate::endpoint::Endpoint;
+use crate::import::Origin;
+use crate::mirror::model::{Key, MARKER_KEY, Read};
+use crate::mirror::target::Marker;
+use crate::mirror::target::promotion::promote;
+use crate::mirror::wire;
+use crate::{Outcome, failed, say};
+use clap::ArgMatches;
+use larder_base::clock;
+use larder_engine::node::plan::time;
+use serde::Serialize;
+use serde_json::json;
+use std::time::Duration;
+
+/// The status must not wait for a partition that has no leader.
+const MARKER_TIMEOUT: Duration = Duration::from_millis(500);
+/// A mirror renews its marker each second.
+const SILENT_AFTER: Duration = Duration::from_secs(5);
+
+/// What a marker says. The times are by the clocks of this machine and of the mirror's.
+#[derive(Serialize)]
+pub(super) struct Standby {
+    source: String,
+    /// `None` before the first scan has ended, and for a mirror of version 0.4.
+    lag_ms: Option<u64>,
+    is_mirror_running: bool,
+}
+
+impl Standby {
+    fn of(marker: &Marker) -> Self {
+        let lag_ms = marker.synced_ms.map(|at_ms| clock::unix_ms().saturating_sub(at_ms));
+        Self { source: marker.source.clone(), lag_ms, is_mirror_running: marker.age() < SILENT_AFTER }
+    }
+
+    /// `None` also if the user may not read all keys.
+    pub async fn find(remote: &mut Remote) -> Option<Self> {
+        let (mut connection, request) =
+            (remote.connection.take()?, wire::read_request(&[Key::new(0, MARKER_KEY.as_bytes())]));
+        let reply = tokio::time::timeout(MARKER_TIMEOUT, connection.pipeline(&[request])).await.ok()?.pop();
+        remote.connection = Some(connection);
+        let Read::Present(item) = wire::read_reply(&reply?.ok()?, 1).ok()?.1.pop()? else { return None };
+        let value = larder_rdb::Reader::new(item.payload.get(1..)?).string().ok()?;
+        Some(Self::of(&serde_json::from_slice(&value).unwrap_or_default()))
+    }
+
+    fn currency(&self) -> String {
+        match self.lag_ms {
+            Some(ms) => format!("It has the writes of the source until {} ago", time(ms.div_ceil(1000))),
+            None => "It may lack any write of the source".to_owned(),
+        }
+    }
+
+    pub fn describe(&self) -> String {
+        let source: String = self.source.chars().take(8).collect();
+        let mirror = if self.is_mirror_running { "a mirror writes here" } else { "its mirror is silent" };
+        format!("standby of {source}: {mirror}. {}. `larder promote` makes it the primary", self.currency())
+    }
+}
+
+/// Promotes the server at the URL, or else the cluster of the node.
+pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
+    let origin = match matches.get_one::<String>("URL") {
+        Some(url) => origin_of(matches, url)?,
+        None => {
+            // Its errors name the flags for the node's password and TLS.
+            remote.call(&["PING"]).await?;
+            Origin { server: remote.server(), master_name: None }
+        }
+    };
+    let target = &mut Endpoint::connect(origin).await?;
+    let Some(marker) = promote(target).await? else {
+        return Err(failed(format!("{target} is no mirror's target, or was promoted already")));
+    };
+    let standby = Standby::of(&marker);
+    match remote.json {
+        true => say(json!({ "promoted": target.to_string(), "lag_ms": standby.lag_ms })),
+        false => say(format_args!(
+            "{target} is the primary now, and no mirror writes to it. {}. Keep clients away from the former source",
+            standby.currency()
+        )),
+    }
+    Ok(())
+}
