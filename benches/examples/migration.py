@@ -1,4 +1,5 @@
-"""Moves a running application from Redis to Larder and back. Needs `pip install redis rq`.
+"""Moves a running application from a Redis with Sentinel to Larder, back, and there again. Then Larder fails, and the
+application returns in an emergency. Needs `pip install redis rq`.
 
 The application has RQ workers, a producer and a cache. None of them is stopped or told of a switch: they only
 reconnect. Every job and every acknowledged write is checked. The steps are those of docs/migrating/from-redis.md.
@@ -12,7 +13,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -111,8 +113,10 @@ class Application:
         self.workers = [self.start_worker("default") for _ in range(2)]
         self.stopped = threading.Event()
         self.is_paced = False
+        # A load holds its lock during each action.
+        self.locks = [threading.Lock(), threading.Lock()]
         self.error: Exception | None = None
-        loads = [(self.enqueue, 0.03), (self.cache.write, 0.001)]
+        loads = zip([self.enqueue, self.cache.write], [0.03, 0.001], self.locks)
         self.threads = [threading.Thread(target=self.repeat, args=load, daemon=True) for load in loads]
         for thread in self.threads:
             thread.start()
@@ -125,13 +129,14 @@ class Application:
     def start_worker(self, queue: str) -> Process:
         return self.machine.start(sys.executable, os.path.abspath(__file__), "worker", self.record, queue)
 
-    def repeat(self, action: Callable[[], None], pause_s: float) -> None:
+    def repeat(self, action: Callable[[], None], pause_s: float, lock: threading.Lock) -> None:
         try:
             while not self.stopped.wait(pause_s):
-                action()
-                # On a slow or busy machine, the import would never catch up with a fixed rate.
-                if self.is_paced:
-                    self.client.wait(1, 5000)
+                with lock:
+                    action()
+                    # On a slow or busy machine, the import would never catch up with a fixed rate.
+                    if self.is_paced:
+                        self.client.wait(2, 5000)
         except Exception as error:
             self.error = error
 
@@ -158,14 +163,26 @@ class Application:
         goals = [count + self.machine.options.jobs for count in counts()]
         wait_until("the application works", lambda: all(count >= goal for count, goal in zip(counts(), goals)))
 
+    def unfinished(self, queue: Queue) -> int:
+        """A job counts from the moment at which it is queued, whichever list or worker has it."""
+        self.finished()
+        jobs = Job.fetch_many(self.jobs, self.client)
+        return sum(job is not None and job.origin == queue.name and job.get_status(refresh=False) != "finished" for job in jobs)
+
+    @contextmanager
+    def idle(self) -> Iterator[None]:
+        """Holds the producer and the cache, and waits for the workers."""
+        with self.locks[0], self.locks[1]:
+            wait_until("the workers are idle", lambda: not self.unfinished(self.queues[0]))
+            yield
+
     def verify(self) -> None:
         self.stopped.set()
         for thread in self.threads:
             thread.join(TIMEOUT_S)
         self.workers.append(self.start_worker("nightly"))
-        # RQ abandons a job in the intermediate queue if its worker is interrupted between taking and starting it.
-        lists = [key for queue in self.queues for key in (queue.key, queue.intermediate_queue_key)]
-        wait_until("all jobs have started", lambda: self.finished() and not self.client.exists(*lists))
+        # RQ abandons a job if its worker is interrupted between taking and starting it.
+        wait_until("all jobs have finished", lambda: not any(map(self.unfinished, self.queues)))
         for worker in self.workers:
             worker.interrupt()
         for worker in self.workers:
@@ -197,20 +214,23 @@ def switch(application: Application, copier: Process, old: Server, new: Server) 
     old.client.execute_command("CLIENT", "UNPAUSE")
 
 
-def migrate(machine: Machine) -> None:
-    redis = machine.server(machine.options.redis, "--repl-diskless-sync-delay", 0)
-    application = Application(machine, redis)
-    nodes = machine.cluster(machine.options.nodes)
-    application.work()
+def start_sentinel(machine: Machine, primary: Server) -> Server:
+    port, settings = machine.port(), machine.directory / "sentinel.conf"
+    settings.write_text(f"sentinel monitor main {HOST} {primary.port} 1\nsentinel down-after-milliseconds main 5000\n")
+    return Server(machine.start(machine.options.redis, settings, "--sentinel", "--bind", HOST, "--port", port), port)
 
+
+def move(application: Application, nodes: list[Server], redis: Server, sentinel: Server, *flags: str) -> tuple[Server, Process]:
+    """Returns the node that the application uses afterwards, and the mirror."""
+    machine, source = application.machine, url(sentinel.port)
     print(f"1. Import from Redis into {len(nodes)} nodes")
-    importer = machine.larder(nodes[0], "import", url(redis.port), "--follow")
+    importer = machine.larder(nodes[0], "import", source, "--follow", *flags)
     application.is_paced = True
     importer.wait_for("in step")
     application.work()
 
     print("2. Compare")
-    for line in machine.larder(nodes[0], "compare", url(redis.port), "--reads", 1).wait_success().splitlines():
+    for line in machine.larder(nodes[0], "compare", source, "--reads", 1).wait_success().splitlines():
         print(f"   {line}")
 
     print("3. Switch to Larder")
@@ -219,24 +239,69 @@ def migrate(machine: Machine) -> None:
     entry = next(node for node in nodes if node is not leader)
     application.is_paced = False
     application.work()
+    # Otherwise Sentinel would take the pause for a failure.
+    sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", HOUR_MS)
     switch(application, importer, redis, entry)
+    # The pause has held its PINGs, so the former setting must wait for an answer.
+    wait_until("Sentinel is answered", lambda: sentinel.client.sentinel_master("main")["last-ok-ping-reply"] < 1000)
+    sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", 5000)
 
     print("4. Mirror back to Redis")
-    mirror = machine.larder(leader, "export", url(redis.port), "--follow", "--replace")
+    mirror = machine.larder(leader, "export", source, "--follow", "--replace")
     mirror.wait_for("in step")
     application.work()
+    return entry, mirror
+
+
+def return_in_an_emergency(application: Application, nodes: list[Server], redis: Server, sentinel: Server, mirror: Process) -> None:
+    # A failure loses the writes within the mirror's lag. Here there are none, so that every write can be checked.
+    with application.idle():
+        application.client.set("last write", 1)
+        wait_until("the mirror has copied it", lambda: redis.client.exists("last write"))
+        application.machine.larder(nodes[0], "compare", url(sentinel.port), "--prefix", "page:").wait_success()
+        application.point_at(redis)
+        for node in nodes:
+            node.process.stop()
+    application.work()
+    wait_until("the mirror has noticed the clients", lambda: mirror.child.poll() is not None)
+    print(f"   {mirror.output().splitlines()[-1]}")
+    print(f"   {application.machine.larder(nodes[0], 'promote', url(sentinel.port)).wait_success().strip()}")
+    # Larder returns, and a supervisor starts the mirror again.
+    for node in nodes:
+        node.process.start()
+    wait_until("Larder is back", lambda: nodes[0].client.dbsize() >= 0)
+    mirror = application.machine.larder(nodes[0], "export", url(sentinel.port), "--follow")
+    if mirror.child.wait(TIMEOUT_S) != 1:
+        raise mirror.failure()
+    application.work()
+
+
+def migrate(machine: Machine) -> None:
+    redis = machine.server(machine.options.redis, "--repl-diskless-sync-delay", 0)
+    machine.server(machine.options.redis, "--replicaof", HOST, redis.port)
+    sentinel = start_sentinel(machine, redis)
+    application = Application(machine, redis)
+    nodes = machine.cluster(machine.options.nodes)
+    application.work()
+    entry, mirror = move(application, nodes, redis, sentinel)
 
     print("5. Add a node, and kill one")
     machine.add_node(nodes)
     wait_replicated(nodes)
     application.work()
-    foremost_leader([node for node in nodes if node is not entry]).process.stop()
+    victim = foremost_leader([node for node in nodes if node is not entry])
+    victim.process.stop()
     application.work()
+    victim.process.start()
+    wait_replicated(nodes)
 
     print("6. Switch back to Redis")
     switch(application, mirror, entry, redis)
-    for node in nodes:
-        node.process.stop()
+
+    print("Once more")
+    _, mirror = move(application, nodes, redis, sentinel, "--replace")
+    print("7. Return while Larder is down")
+    return_in_an_emergency(application, nodes, redis, sentinel, mirror)
     application.verify()
 
 
