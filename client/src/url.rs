@@ -118,9 +118,8 @@ fn read(url: &str) -> Result<Url, &'static str> {
         "rediss" | "valkeys" => true,
         _ => return Err(NO_URL),
     };
-    // A password may have a ? before the host, or an @ in the query.
-    let password_at = rest.find("?password=").or_else(|| rest.find("&password=")).unwrap_or(rest.len());
-    let (access, host) = rest[..password_at].rfind('@').map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
+    let before_query = &rest[..query_start(rest).unwrap_or(rest.len())];
+    let (access, host) = before_query.rfind('@').map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
     let (host, query) = host.split_once('?').unwrap_or((host, ""));
     let (host, database) = host.split_once('/').unwrap_or((host, ""));
     let database = match database {
@@ -149,6 +148,17 @@ fn read(url: &str) -> Result<Url, &'static str> {
         }
     }
     Ok(url)
+}
+
+/// The first ? that follows a host and begins a parameter. A password may have a ?, too, and a parameter an @.
+fn query_start(rest: &str) -> Option<usize> {
+    rest.match_indices('?').map(|(at, _)| at).find(|at| {
+        let host = rest[..*at].rsplit('@').next().and_then(|it| it.split('/').next()).unwrap_or_default();
+        let is_host =
+            !host.starts_with(':') && (!host.contains(':') || host.ends_with(']') || host.parse::<Address>().is_ok());
+        let name = rest[at + 1..].split_once('=').map(|(name, _)| name);
+        is_host && name.is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_-".contains(&byte)))
+    })
 }
 
 /// Decodes percent-encoding.
@@ -188,6 +198,7 @@ mod tests {
             ("Valkey://db/0?protocol=3", Some(("db:6379", None, None))),
             ("redis://:a?b@db:1?socket_timeout=5", Some(("db:1", None, Some("a?b")))),
             ("redis://db?username=me&password=p@ss", Some(("db:6379", Some("me"), Some("p@ss")))),
+            ("redis://u:p?x=y@db/0?name=a@b", Some(("db:6379", Some("u"), Some("p?x=y")))),
             ("redis://", None),
             ("dump.rdb", None),
         ] {

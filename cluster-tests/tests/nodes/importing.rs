@@ -318,6 +318,7 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
                         "psync2" | "INFO" | "PING" => b"+OK\r\n".to_vec(),
                         "ACL" => b"*0\r\n".to_vec(),
                         "FT._LIST" => b"-NOPERM\r\n".to_vec(),
+                        "PUBSUB" | "CLUSTER" | "CLIENT" | "LARDER" => b"-ERR unknown command\r\n".to_vec(),
                         "EXISTS" => b":0\r\n".to_vec(),
                         _ => continue,
                     };

@@ -52,7 +52,7 @@ async fn connect(address: SocketAddr) -> Endpoint {
 fn plain() -> Claim {
     Claim {
         source: Identity { id: "a".into(), losses: 0 },
-        source_uptime: None,
+        source_started_ms: None,
         scope: Scope::default(),
         replace: false,
         accept_loss: false,

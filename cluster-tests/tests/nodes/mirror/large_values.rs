@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// Sends `COMMAND` with 20,000 elements of 50 bytes that do not compress, in place of each `#`.
+/// Sends `COMMAND` with 25,000 elements of 50 bytes that do not compress, in place of each `#`.
 fn fill(address: SocketAddr, command: &str, element: &str) {
     let mut client = Client::connect(address, TIMEOUT).unwrap();
     let text = |number: u128| format!("{:050}", (number + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835));
     let count = if command.starts_with("XADD") { 1 } else { 500 };
-    let commands = Vec::from_iter((0..20_000).step_by(count).map(|first| {
+    let commands = Vec::from_iter((0..25_000).step_by(count).map(|first| {
         let elements = (first..first + count as u128).map(|number| element.replace('#', &text(number)));
         format!("{command} {}", Vec::from_iter(elements).join(" "))
     }));
@@ -29,7 +29,7 @@ const CHANGES_AT_THE_ENDS: &[&str] = &[
     "LREM list 1 c; LINSERT list AFTER d e; LSET list -2 f",
     "LTRIM list 100 -100; EXPIRE list 5000",
     "MULTI; LMOVE list list LEFT RIGHT; PERSIST list; EXEC",
-    "XADD stream MAXLEN 19990 * f new",
+    "XADD stream MAXLEN 24990 * f new",
     "XGROUP CREATE stream g 0; XREADGROUP GROUP g first COUNT 5 STREAMS stream >",
     "XAUTOCLAIM stream g second 0 0 COUNT 2",
     "XGROUP DELCONSUMER stream g first; XADD stream * f last",
@@ -48,14 +48,14 @@ fn long_queues_cost_by_their_changes_and_are_copied_whole_after_a_doubt() {
     // Waiting for the changes has sent some commands, too.
     assert!(received_bytes(target) - before < 500_000, "{}", mirror.log());
 
-    run(target, "RPOP list; XTRIM stream MAXLEN 5");
-    assert_each_arrives(&["RPUSH list z; XADD stream * f z", "LSET list 9000 middle"], source, target);
     // More than one patch holds.
     mirror.signal(Signal::STOP);
     fill(source, "LPUSH list", "#");
     fill(source, "XADD stream *", "f #");
     mirror.signal(Signal::CONT);
     assert_each_arrives(&["LPOP list"], source, target);
+    run(target, "RPOP list; XTRIM stream MAXLEN 5");
+    assert_each_arrives(&["RPUSH list z; XADD stream * f z", "LSET list 24000 middle"], source, target);
     assert_ends(mirror.finish(), 0, "caught_up");
 }
 

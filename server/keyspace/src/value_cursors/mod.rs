@@ -102,10 +102,10 @@ impl Cursor {
         }
         self.unread = match self.unread.take() {
             Some(Unread::From(mut position)) if !has_units => {
-                let mut rest = Vec::new();
-                let has_more = encoding::encode_part(value, &mut position, self.saved_bytes_max, &mut rest);
+                let mut scratch = Vec::new();
+                let (rest, has_more) = encoding::part(value, &mut position, self.saved_bytes_max, &mut scratch);
                 self.trail.take_if(|_| has_more);
-                (!has_more).then(|| Unread::Copied(rest.into()))
+                (!has_more).then(|| Unread::Copied(rest.to_vec().into()))
             }
             // A collection that goes would have to be encoded at once.
             Some(Unread::From(_) | Unread::Edited(_)) if change == Change::Any => None,
@@ -206,7 +206,8 @@ pub(crate) struct Readers {
 impl Readers {
     pub(crate) fn pre_images(&mut self) -> impl Iterator<Item = &mut PreImage> {
         let of_cursors = self.cursors.iter_mut().filter_map(|cursor| match &mut cursor.unread {
-            Some(Unread::Edited(image)) => Some(&mut **image),
+            // One that is too large is closed after the edit.
+            Some(Unread::Edited(image)) if image.bytes() <= cursor.saved_bytes_max => Some(&mut **image),
             _ => None,
         });
         self.of_snapshot.as_deref_mut().into_iter().chain(of_cursors)

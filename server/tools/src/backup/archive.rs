@@ -168,7 +168,7 @@ impl ArchiveFile {
             Self::Backup(file) => backup_entries(file).unwrap_or_else(|reason| Box::new(std::iter::once(Err(reason)))),
             Self::Checkpoint(file) => checkpoint::entries(file),
         };
-        // With the keys of a standby's mirror, the restored cluster would count as its target.
+        // A standby's checkpoint has the keys of its mirror, and so does its backup by version 0.4.
         Box::new(all.filter(|entry| !matches!(entry, Ok(ArchiveRecord::ArchivedKey(key)) if is_mirror_key(&key.name))))
     }
 }

@@ -6,6 +6,7 @@
 
 use super::client::ClusterClient;
 use super::snapshot::dump_snapshot;
+use crate::import::markers::is_mirror_key;
 use crate::import::with_true_times;
 use crate::replies::{Reply, SCAN_COUNT, scan_page};
 use crate::{ExitError, failed};
@@ -53,6 +54,8 @@ pub async fn dump_keys(
     progress: impl Fn(u64, u64),
     warn: impl FnOnce(String),
 ) -> Result<u64, ExitError> {
+    // With the keys of a standby's mirror, whatever loads the file would count as its target.
+    let wanted = |key: &[u8]| wanted(key) && !is_mirror_key(key);
     let total = sizes.iter().map(|(_, keys)| keys).sum();
     match dump_snapshot(client, file, &wanted, |written| progress(written, total)).await? {
         Ok((written, warning)) => {

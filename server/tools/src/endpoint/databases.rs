@@ -2,7 +2,7 @@
 
 use super::info::{self, Database};
 use super::link::{command, is_unavailable, text_of};
-use super::{Endpoint, select};
+use super::{Endpoint, NO_DATABASE, select};
 use crate::mirror::model::{LEASE_KEY, MARKER_KEY, Result, Scope};
 
 /// How many databases are counted in a round trip: one more than the default, so that the first finds the end.
@@ -20,7 +20,7 @@ impl Endpoint {
                 Some(listed) if !listed.is_empty() && !self.is_larder() => listed,
                 listed => match (self.count_databases(shard).await?, listed) {
                     (Ok(counted), listed) => with_expiring(counted, &listed.unwrap_or_default()),
-                    (Err(error), Some(listed)) if !is_unavailable(&error) => listed,
+                    (Err(error), Some(listed)) if !is_unavailable(&error) && !self.is_larder() => listed,
                     (Err(error), _) => return Err(self.refusal(&error)),
                 },
             };
@@ -58,13 +58,15 @@ impl Endpoint {
 
     /// Asks each database for its size. The inner error is a refusal.
     async fn count_databases(&mut self, shard: usize) -> Result<std::result::Result<Vec<Database>, String>> {
-        let mut used = Vec::new();
+        let (mut used, may_lack_select) = (Vec::new(), !self.is_larder() || self.instance().is_cluster());
+        // A cluster or a proxy may refuse SELECT altogether.
+        let is_end = |error: &str| error == NO_DATABASE || may_lack_select && error.starts_with("ERR");
         for first in (0..u16::MAX).step_by(DATABASES_STEP.into()) {
             let sizes = (first..first + DATABASES_STEP).flat_map(|number| [select(number), command!["DBSIZE"]]);
             let replies = self.exchange_at(shard, sizes.chain([select(0)]).collect()).await?;
             for ([selected, size], number) in replies.as_chunks::<2>().0.iter().zip(first..=u16::MAX) {
                 match (selected, size) {
-                    (Err(error), _) if number > 0 && error.starts_with("ERR") => return Ok(Ok(used)),
+                    (Err(error), _) if number > 0 && is_end(error) => return Ok(Ok(used)),
                     (Err(error), _) if number > 0 => return Ok(Err(error.clone())),
                     (_, Err(error)) => return Ok(Err(error.clone())),
                     (_, Ok(size)) => match size.as_i64() {

@@ -30,6 +30,8 @@ pub use store::{Cursor, View};
 
 /// How long a reply may take before the server is probed. Each recent timeout adds as much again.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// The same for a direct endpoint, whose callers may be unable to repeat their work.
+const DIRECT_PATIENCE: Duration = Duration::from_secs(10);
 const TIMEOUT_MEMORY: Duration = Duration::from_secs(60);
 
 pub struct Endpoint {
@@ -255,7 +257,9 @@ impl Endpoint {
         if self.timeouts.last().is_some_and(|last| last.elapsed() > TIMEOUT_MEMORY) {
             self.timeouts.clear();
         }
-        let (begun, patience) = (Instant::now(), PATIENCE * (1 + self.timeouts.len() as u32));
+        let begun = Instant::now();
+        let patience =
+            if self.directory.discovers { PATIENCE * (1 + self.timeouts.len() as u32) } else { DIRECT_PATIENCE };
         let mut exchanges = Vec::new();
         for (link, commands) in session.links.iter_mut().zip(pipelines) {
             exchanges.push(link.exchange(commands, patience, self.directory.discovers));

@@ -71,8 +71,10 @@ fn decode(item: Item, slices: &[u8], cursor: u64) -> Option<(Item, Option<Base>)
     let value = collection.as_ref().map_or(ValueRef::String(bytes), |collection| collection.value());
     let base = match value {
         _ if cursor == 0 => None,
-        ValueRef::List(list) => Some(Base { cursor, length: list.len() as u64, outline: Default::default() }),
-        ValueRef::Stream(stream) => Some(Base { cursor, length: stream.len() as u64, outline: outline(stream).into() }),
+        ValueRef::List(list) => Some(Base { cursor, length: list.len() as u64, ..Base::default() }),
+        ValueRef::Stream(stream) => {
+            Some(Base { cursor, length: stream.len() as u64, outline: outline(stream).into(), partial_updates: 0 })
+        }
         _ => None,
     };
     Some((Item { payload: payload(value).into(), ..item }, base))

@@ -109,6 +109,12 @@ impl Store for Endpoint {
         self.read_patch(key, cursor).await
     }
 
+    async fn has(&mut self, keys: &[Key]) -> Result<Vec<bool>> {
+        let replies =
+            self.pipeline(&Vec::from_iter(keys.iter().map(|key| (key.clone(), command!["EXISTS", key.name])))).await?;
+        Ok(replies.iter().map(|reply| *reply == Ok(Value::Integer(1))).collect())
+    }
+
     /// Before Redis 7, expiry times are read as TTLs, and streams have no counters.
     fn tolerance(&self) -> Tolerance {
         if self.instance().is_before_redis_7() { Tolerance::Replayed } else { Tolerance::Exact }

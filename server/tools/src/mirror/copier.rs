@@ -413,6 +413,10 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             state.refused.retain(|key, _| !scope.contains(key));
             state.suspects.retain(|key| !scope.contains(key));
             state.lane.bases.retain(|key, _| !scope.contains(key));
+            // A value that is still on its way would be on neither side for the scan.
+            for key in Vec::from_iter(state.lane.keys().map(|(_, key)| key.clone()).filter(|key| scope.contains(key))) {
+                state.backlog.add_key(key, since_ns);
+            }
             (state.scans, state.definitions_ns) = (state.scans + 1, 0);
             (self.scan, self.definitions) = (Some((Scan::new(scope), since_ns)), None);
         }

@@ -51,12 +51,14 @@ pub struct Item {
 }
 
 /// The state in which a target has a long list or stream. The source's cursor knows what has changed since.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Base {
     pub cursor: u64,
     pub length: u64,
     /// The counters and consumer groups of a stream, as a payload without entries.
     pub outline: Bytes,
+    /// How many updates in a row have left changes for the next.
+    pub partial_updates: u32,
 }
 
 /// What has changed since a [`Base`].
@@ -196,6 +198,11 @@ pub trait Store {
     /// `None` if the key must be read whole. The cursor is used up, also by an error.
     async fn read_update(&mut self, _key: &Key, _cursor: u64) -> Result<Option<Update>> {
         Ok(None)
+    }
+
+    /// Says of each key whether it exists.
+    async fn has(&mut self, keys: &[Key]) -> Result<Vec<bool>> {
+        Ok(self.read(keys).await?.iter().map(|read| *read != Read::Absent).collect())
     }
 
     /// What it may change in a value that it stores.

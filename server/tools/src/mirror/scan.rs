@@ -100,6 +100,10 @@ pub async fn differing(
             }
         }
     }
+    if !found.large.is_empty() {
+        let mut exist = target.has(&found.large).await?.into_iter();
+        found.keys.extend(found.large.extract_if(.., |_| exist.next() != Some(true)));
+    }
     let copies = target.read(&asked).await?;
     for (key, reads) in asked.into_iter().zip(originals.iter().zip(&copies)) {
         match reads {

@@ -12,6 +12,10 @@ const REST_FACTOR: u64 = 9;
 const BYTE_NS_MAX: u64 = 1000;
 /// How many long lists and streams are updated in one batch.
 const UPDATES_MAX: usize = 16;
+/// A key that outgrows so many updates in a row is copied whole, which always ends.
+const PARTIAL_UPDATES_MAX: u32 = 256;
+/// The time that a byte of a stream's outline takes on both sides.
+const OUTLINE_BYTE_NS: u64 = 50;
 
 /// What has become of a key in a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -153,11 +157,17 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             let Some(length) = length else { continue };
             (fates[at], has_advanced) = (if update.has_more { Fate::Again } else { Fate::Done }, true);
             state.copied += 1;
-            let outline = if update.has_more { base.outline } else { update.item.payload.to_vec().into() };
-            state
-                .lane
-                .bases
-                .extend((update.cursor != 0).then_some((key, Base { cursor: update.cursor, length, outline })));
+            let bytes = update.item.payload.len();
+            if bytes >= LARGE_BYTES {
+                state.resting.insert(key.clone(), mirror.now_ns() + rest_ns(bytes, OUTLINE_BYTE_NS * bytes as u64));
+            }
+            let (outline, partial_updates) = match update.has_more {
+                true => (base.outline, base.partial_updates + 1),
+                false => (update.item.payload.to_vec().into(), 0),
+            };
+            if update.cursor != 0 && partial_updates < PARTIAL_UPDATES_MAX {
+                state.lane.bases.insert(key, Base { cursor: update.cursor, length, outline, partial_updates });
+            }
         }
         Ok(has_advanced)
     }

@@ -4,7 +4,6 @@ use super::output::{open_pipe, summarize};
 use super::signals::Signals;
 use super::{Progress, Remote};
 use crate::backup::{Archive, ClusterClient, Manifest, check_databases, dump_keys, dump_libraries};
-use crate::import::markers::is_mirror_key;
 use crate::report_warning;
 use crate::{Outcome, failed, say};
 use clap::ArgMatches;
@@ -66,7 +65,7 @@ async fn write(remote: &mut Remote, path: &Path, pipe: Option<File>, progress: &
     let libraries = dump_libraries(&mut client, &mut file).await?;
     let show = |keys, total| progress.show_bar("backing up", keys, total, format_args!("{keys} keys"));
     let sizes = client.sizes().await?;
-    let keys = dump_keys(&mut client, &mut file, sizes, |key| !is_mirror_key(key), show, report_warning).await?;
+    let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
     file.finish().map_err(unwritten)?;
     progress.end();
     let (users, settings, counts) = (manifest.users.len(), manifest.settings.len(), manifest.counts());

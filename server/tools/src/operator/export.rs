@@ -5,7 +5,6 @@ use super::signals::Signals;
 use super::url::without_password;
 use super::{Progress, Remote, mirror};
 use crate::backup::{ClusterClient, dump_keys, dump_libraries};
-use crate::import::markers::is_mirror_key;
 use crate::report_warning;
 use crate::{ExitError, Outcome, failed, indexes, misconfigured};
 use clap::ArgMatches;
@@ -113,7 +112,7 @@ async fn write_file(
         report_warning(format!("if the cluster has functions, they are left out: {error}"));
     }
     let sizes = client.sizes().await?;
-    let keys = dump_keys(client, &mut writer, sizes, |key| !is_mirror_key(key), on_progress, report_warning).await?;
+    let keys = dump_keys(client, &mut writer, sizes, |_| true, on_progress, report_warning).await?;
     let warnings = [
         (
             writer.has_timed_fields(),

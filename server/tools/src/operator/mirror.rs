@@ -47,8 +47,9 @@ pub(super) struct Job {
 /// What a mirror from `source` asks of its target, by the flags of its command.
 pub(super) async fn claim_of(source: &mut Endpoint, scope: Scope, matches: &ArgMatches) -> Result<Claim, Error> {
     let [replace, accept_loss] = ["replace", "accept-loss"].map(|flag| matches.get_flag(flag));
-    let source_uptime = source.instance().field("uptime_in_seconds").map(Duration::from_secs);
-    Ok(Claim { source: source.pin().await?, source_uptime, scope, replace, accept_loss })
+    let uptime = source.instance().field::<u64>("uptime_in_seconds");
+    let source_started_ms = uptime.map(|seconds| clock::unix_ms().saturating_sub(1000 * (seconds + 1)));
+    Ok(Claim { source: source.pin().await?, source_started_ms, scope, replace, accept_loss })
 }
 
 /// `larder export URL`.
@@ -121,9 +122,8 @@ async fn prepare(job: &mut Job, json: bool, progress: &Progress) -> Outcome {
 
 pub(super) async fn run(remote: &Remote, mut job: Job, mut feed: impl Feed) -> Outcome {
     let progress = Progress::new(remote.json);
-    Signals::new()?
-        .interrupt(prepare(&mut job, remote.json, &progress), "interrupted before anything was copied")
-        .await?;
+    let mut signals = Signals::new()?;
+    signals.interrupt(prepare(&mut job, remote.json, &progress), "interrupted before anything was copied").await?;
     let Job { mut source, mut target, claim, name, follows, is_import, is_incomplete, is_dry_run } = job;
     if is_dry_run {
         return Ok(());
@@ -138,7 +138,6 @@ pub(super) async fn run(remote: &Remote, mut job: Job, mut feed: impl Feed) -> O
     let (mut reporter, mut source_of_large) =
         (Reporter { source: source.another(), name, target: address }, source.another());
     let claiming = async { Ok(Target::claim(target, claim).await?) };
-    let mut signals = Signals::new()?;
     let mut target = signals.interrupt(claiming, "interrupted before anything was copied").await?;
     let copied = tokio::select! {
         reason = mirror.run(&mut feed, [&mut source, &mut source_of_large], &mut target) => Err(failed(reason)),

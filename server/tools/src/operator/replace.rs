@@ -3,9 +3,8 @@
 use super::Progress;
 use crate::endpoint::Endpoint;
 use crate::mirror::model::{Key, Read, Result, Scope, Store};
-use crate::replies::{command, retry};
+use crate::replies::retry;
 use crate::{report_warning, say};
-use larder_client::Value;
 use serde_json::json;
 
 /// The keys of a target, and how many of them are deleted rather than overwritten.
@@ -55,9 +54,7 @@ impl Losses {
 
 async fn count_uncopied(source: &mut Endpoint, mut keys: Vec<Key>) -> Result<u64> {
     if !source.view.omits_unprotected {
-        let commands = Vec::from_iter(keys.iter().map(|key| (key.clone(), command!["EXISTS", key.name])));
-        let replies = retry(async || source.pipeline(&commands).await).await?;
-        return Ok(replies.iter().filter(|reply| **reply != Ok(Value::Integer(1))).count() as u64);
+        return Ok(retry(async || source.has(&keys).await).await?.into_iter().filter(|exists| !exists).count() as u64);
     }
     let mut count = 0;
     while !keys.is_empty() {

@@ -1,5 +1,6 @@
 //! Reads the counters of a target's servers: their evictions, and their calls of write commands.
 
+use super::ledger::Reading;
 use crate::endpoint::link::{Command, command, text_of};
 use crate::endpoint::{Endpoint, info};
 use crate::import::Server;
@@ -68,9 +69,8 @@ impl Counters {
         self.queries = JoinSet::new();
     }
 
-    /// The calls of write commands in each process that has answered; `None` if one does not report them. Only if it
-    /// `waits` are all nodes of a Larder among them.
-    pub async fn read(&mut self, endpoint: &mut Endpoint, waits: bool) -> Result<Option<BTreeMap<String, u64>>> {
+    /// Only if it `waits` does it ask all nodes of a Larder now.
+    pub async fn read(&mut self, endpoint: &mut Endpoint, waits: bool) -> Result<Reading> {
         endpoint.open().await?;
         let own = endpoint.instance().run_id();
         if endpoint.is_larder() && (waits || self.queried.is_none_or(|at| at.elapsed() > MEMBERS_PERIOD)) {
@@ -93,7 +93,14 @@ impl Counters {
             self.health.evicted += known.map_or(0, |(before, _)| evicted.saturating_sub(before));
             Some((process, calls_of_writes(text)?))
         });
-        Ok(Vec::from_iter(counted).into_iter().collect())
+        let calls: BTreeMap<String, u64> = counted.flatten().collect();
+        // Without the permission for its status, the other nodes of a Larder are unknown.
+        let servers = if endpoint.is_larder() { endpoint.members().len() } else { direct.len() };
+        Ok(Reading {
+            is_complete: servers > 0 && calls.len() >= servers,
+            calls,
+            counts_replication: !endpoint.is_larder(),
+        })
     }
 }
 

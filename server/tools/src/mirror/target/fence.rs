@@ -38,6 +38,8 @@ pub struct Fence {
     /// The session that has fenced all others.
     session: Option<u64>,
     pub is_sharded: bool,
+    /// Larder counts the writes of a script at the node that runs it.
+    pub has_run_script: bool,
 }
 
 /// Whether an endpoint refuses transactions across slots. A proxy may do so without saying that it is a cluster.
@@ -82,7 +84,7 @@ pub async fn kill_other_writers(endpoint: &mut Endpoint) -> Result<()> {
 impl Fence {
     pub fn new(endpoint: Endpoint, holder: String) -> Self {
         let marker = Marker { holder, ..Marker::default() };
-        Self { endpoint, marker, value: Bytes::new(), session: None, is_sharded: false }
+        Self { endpoint, marker, value: Bytes::new(), session: None, is_sharded: false, has_run_script: false }
     }
 
     pub fn is_held(&self) -> bool {
@@ -179,7 +181,7 @@ impl Fence {
         });
         if let Some(script) = script.filter(|_| result.as_ref().is_err_and(|error| error.starts_with("OOM"))) {
             replies = self.at_marker([vec![script], transaction(Vec::new())].concat()).await?;
-            result = replies.remove(0).or(result);
+            (result, self.has_run_script) = (replies.remove(0).or(result), true);
         }
         if matches!(result, Ok(Value::Array(_))) {
             self.value = next_value;

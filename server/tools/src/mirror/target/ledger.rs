@@ -10,11 +10,19 @@ use std::time::Duration;
 /// After such an absence of the source, only the counters can show that the target has no clients.
 pub const LONG_ABSENCE: Duration = Duration::from_secs(10);
 
-/// Calls by server process.
-pub type Calls = BTreeMap<String, u64>;
+/// The calls of write commands that a target's servers report.
+#[derive(Debug, Default)]
+pub struct Reading {
+    /// By server process.
+    pub calls: BTreeMap<String, u64>,
+    /// Whether every server has reported them.
+    pub is_complete: bool,
+    /// A replica of Redis counts what it replicates, so the counters after a failover prove nothing.
+    pub counts_replication: bool,
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger(Calls);
+pub struct Ledger(BTreeMap<String, u64>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Evidence {
@@ -24,20 +32,31 @@ pub enum Evidence {
     Unknown,
 }
 
+/// Why a mirror must not write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Objection {
+    Writes,
+    Doubt,
+}
+
 impl Evidence {
-    /// Why the mirror must stop. Clients may use the other keys of a target that `is_shared`.
-    pub fn objection(self, is_shared: bool, is_absence_long: bool) -> Option<&'static str> {
+    /// Clients may use the other keys of a target that `is_shared`.
+    pub fn objection(self, is_shared: bool, is_absence_long: bool) -> Option<Objection> {
         match self {
-            Self::ForeignWrites if !is_shared => Some("clients have written there"),
+            Self::ForeignWrites if !is_shared => Some(Objection::Writes),
             Self::OnlyOwnWrites => None,
-            Self::ForeignWrites | Self::Unknown => is_absence_long.then_some("clients may have written there"),
+            Self::ForeignWrites | Self::Unknown => is_absence_long.then_some(Objection::Doubt),
         }
     }
 }
 
 impl Ledger {
-    pub fn new(calls: Option<Calls>) -> Self {
-        Self(calls.unwrap_or_default())
+    pub fn new(reading: Reading) -> Self {
+        Self(reading.calls)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub fn add(&mut self, process: String, calls: i64) {
@@ -50,20 +69,22 @@ impl Ledger {
     }
 
     /// By how much each process that was read exceeds its entry.
-    pub fn excess(&self, calls: &Calls) -> Vec<(String, i64)> {
+    pub fn excess(&self, reading: &Reading) -> Vec<(String, i64)> {
         let expected = |process| self.0.get(process).copied().unwrap_or(0);
-        calls.iter().map(|(process, calls)| (process.clone(), *calls as i64 - expected(process) as i64)).collect()
+        reading
+            .calls
+            .iter()
+            .map(|(process, calls)| (process.clone(), *calls as i64 - expected(process) as i64))
+            .collect()
     }
 
     /// The sum decides, since Larder counts the calls of a script at the node that runs it.
-    pub fn judge(&self, calls: Option<&Calls>) -> Evidence {
-        let Some(calls) = calls.filter(|_| !self.0.is_empty()) else { return Evidence::Unknown };
-        let excess: i64 = self.excess(calls).iter().map(|(_, excess)| excess).sum();
-        // A new process may have counted what it has replicated or loaded.
-        let is_any_known = calls.keys().any(|process| self.0.contains_key(process));
-        match excess {
-            1.. if is_any_known => Evidence::ForeignWrites,
-            0 if self.0.keys().all(|process| calls.contains_key(process)) => Evidence::OnlyOwnWrites,
+    pub fn judge(&self, reading: &Reading) -> Evidence {
+        let has_all = self.0.keys().all(|process| reading.calls.contains_key(process));
+        match self.excess(reading).iter().map(|(_, excess)| excess).sum::<i64>() {
+            _ if self.is_empty() || reading.counts_replication && !has_all => Evidence::Unknown,
+            1.. => Evidence::ForeignWrites,
+            0 if has_all && reading.is_complete => Evidence::OnlyOwnWrites,
             _ => Evidence::Unknown,
         }
     }
@@ -71,24 +92,32 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
+    use super::Evidence::{ForeignWrites, OnlyOwnWrites, Unknown};
     use super::*;
+
+    fn reading(all: &[(&str, u64)], counts_replication: bool) -> Reading {
+        let calls = all.iter().map(|(process, calls)| (process.to_string(), *calls)).collect();
+        Reading { calls, is_complete: true, counts_replication }
+    }
 
     #[test]
     fn only_complete_and_equal_counters_show_that_no_client_has_written() {
-        let calls =
-            |all: &[(&str, u64)]| Calls::from_iter(all.iter().map(|(process, calls)| (process.to_string(), *calls)));
-        let ledger = Ledger::new(Some(calls(&[("a", 5), ("b", 0)])));
-        for (found, expected) in [
-            (&[("a", 5), ("b", 0), ("new", 0)][..], Evidence::OnlyOwnWrites),
-            (&[("a", 5), ("b", 1)], Evidence::ForeignWrites),
-            (&[("a", 5), ("b", 0), ("new", 1)], Evidence::ForeignWrites),
-            (&[("a", 5)], Evidence::Unknown),
-            (&[("a", 0), ("b", 3)], Evidence::Unknown),
-            (&[("new", 9)], Evidence::Unknown),
+        let known = [("a", 5), ("b", 0)];
+        let ledger = Ledger::new(reading(&known, false));
+        for (found, of_larder_and_redis) in [
+            (&[("a", 5), ("b", 0), ("new", 0)][..], [OnlyOwnWrites; 2]),
+            (&[("a", 5), ("b", 1)], [ForeignWrites; 2]),
+            (&[("a", 5), ("new", 1)], [ForeignWrites, Unknown]),
+            (&[("a", 5)], [Unknown; 2]),
+            (&[("a", 0), ("b", 3)], [Unknown; 2]),
         ] {
-            assert_eq!(ledger.judge(Some(&calls(found))), expected, "{found:?}");
+            assert_eq!(
+                [false, true].map(|is_redis| ledger.judge(&reading(found, is_redis))),
+                of_larder_and_redis,
+                "{found:?}"
+            );
         }
-        assert_eq!(ledger.judge(None), Evidence::Unknown);
-        assert_eq!(Ledger::default().judge(Some(&calls(&[]))), Evidence::Unknown);
+        assert_eq!(ledger.judge(&Reading { is_complete: false, ..reading(&known, false) }), Unknown);
+        assert_eq!(Ledger::default().judge(&reading(&known, false)), Unknown);
     }
 }

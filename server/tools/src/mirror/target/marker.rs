@@ -1,18 +1,21 @@
 //! The value of the marker key, and the rules by which a mirror may take a target.
 
-use super::ledger::{Calls, LONG_ABSENCE, Ledger};
+use super::ledger::{LONG_ABSENCE, Ledger, Objection, Reading};
 use crate::endpoint::{Cursor, Endpoint};
 use crate::mirror::model::{Error, Identity, Key, Result, Scope, Store};
 use larder_base::clock;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// For how long a mirror may be away, and resume although its target has lost its counters.
+const UNPROVEN_AGE_MAX: Duration = Duration::from_secs(60);
+
 /// What a mirror asks of its target.
 #[derive(Debug, Clone)]
 pub struct Claim {
     pub source: Identity,
-    /// For how long the source has been running, if it says.
-    pub source_uptime: Option<Duration>,
+    /// When the source has started, if it says.
+    pub source_started_ms: Option<u64>,
     pub scope: Scope,
     pub replace: bool,
     pub accept_loss: bool,
@@ -32,6 +35,8 @@ pub struct Marker {
     pub holder: String,
     pub fences: u64,
     pub writes: Ledger,
+    /// Whether clients may use other keys of the target.
+    pub is_shared: bool,
     /// Whether a mirror has stopped for the writes of clients.
     pub is_in_use: bool,
     /// When the lease was last renewed, and the time before which the target has all writes of the source.
@@ -44,11 +49,6 @@ impl Marker {
         Scope { database: self.database, prefix: self.prefix.clone().into() }
     }
 
-    /// Whether clients may use other keys of the target.
-    pub(super) fn is_shared(&self) -> bool {
-        self.scope() != Scope::default()
-    }
-
     /// For how long no mirror has renewed it, by this machine's clock.
     pub fn age(&self) -> Duration {
         Duration::from_millis(clock::unix_ms().saturating_sub(self.renewed_ms))
@@ -56,20 +56,31 @@ impl Marker {
 }
 
 /// The error by which a mirror leaves a target to its clients.
-pub(super) fn in_use(target: &Endpoint, objection: &str) -> Error {
+pub(super) fn in_use(target: &Endpoint, objection: Objection) -> Error {
+    let verb = if objection == Objection::Writes { "have" } else { "may have" };
     Error::Fatal(format!(
-        "{target} is left as it is: {objection} while the source or the mirror was away. To keep it as the primary, \
-         run `larder promote` with its URL. To overwrite it, start again with --replace"
+        "{target} is left as it is: clients {verb} written there while the source or the mirror was away. To keep it \
+         as the primary, run `larder promote` with its URL. To overwrite it, start again with --replace"
     ))
 }
 
 impl Claim {
-    /// The marker that replaces `found`, without a holder. Only reads. `calls` are the target's counters.
+    /// Why clients may have moved to the target since an earlier mirror has left `found` there.
+    fn objection(&self, found: &Marker, reading: &Reading) -> Option<Objection> {
+        // A source that has restarted since may have been down with the mirror.
+        let has_restarted = found.renewed_ms > 0 && self.source_started_ms > Some(found.renewed_ms);
+        let could_have_proof = !found.is_shared && !found.writes.is_empty();
+        let is_long =
+            has_restarted && found.age() >= LONG_ABSENCE || could_have_proof && found.age() >= UNPROVEN_AGE_MAX;
+        found.writes.judge(reading).objection(found.is_shared, is_long).or(found.is_in_use.then_some(Objection::Doubt))
+    }
+
+    /// The marker that replaces `found`, without a holder. Only reads. `reading` has the target's counters.
     pub(super) async fn admit(
         &self,
         target: &mut Endpoint,
         found: Option<&Marker>,
-        calls: Option<Calls>,
+        reading: Reading,
     ) -> Result<Marker> {
         let Identity { id: source, mut losses } = self.source.clone();
         if let Some(found) = found {
@@ -81,14 +92,7 @@ impl Claim {
                 };
                 return Err(Error::Fatal(format!("{target} {why}. To overwrite it all the same, give --accept-loss")));
             }
-            // A source that has restarted since may have been down with the mirror.
-            let was_away = found.renewed_ms > 0
-                && found.age() >= LONG_ABSENCE
-                && self.source_uptime.is_some_and(|uptime| uptime < found.age());
-            let objection = found.writes.judge(calls.as_ref()).objection(found.is_shared(), was_away);
-            if let Some(objection) = objection.or(found.is_in_use.then_some("clients may have written there"))
-                && !self.replace
-            {
+            if let Some(objection) = self.objection(found, &reading).filter(|_| !self.replace) {
                 return Err(in_use(target, objection));
             }
             losses = losses.max(if is_same { found.losses } else { 0 });
@@ -112,6 +116,12 @@ impl Claim {
                 )));
             }
         }
+        // Many URLs select database 0 of a server that has no other.
+        let is_shared = match self.scope.database {
+            _ if !self.scope.prefix.is_empty() => true,
+            Some(only) => target.databases_without_markers().await?.iter().any(|it| it.number != only),
+            None => false,
+        };
         let (database, prefix) = (self.scope.database, String::from_utf8_lossy(&self.scope.prefix).into_owned());
         Ok(Marker {
             source,
@@ -119,7 +129,8 @@ impl Claim {
             database,
             prefix,
             foreign_libraries,
-            writes: Ledger::new(calls),
+            is_shared,
+            writes: Ledger::new(reading),
             ..Marker::default()
         })
     }

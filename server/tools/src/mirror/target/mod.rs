@@ -14,7 +14,7 @@ mod writes;
 
 use self::counters::Counters;
 use self::fence::Fence;
-use self::ledger::LONG_ABSENCE;
+use self::ledger::{LONG_ABSENCE, Ledger, Objection};
 use self::marker::{first_key, in_use};
 use self::parts::Parts;
 use self::payload::Dialect;
@@ -35,6 +35,7 @@ pub use marker::{Claim, Marker};
 
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(20);
 const NOTICE_DELAY: Duration = Duration::from_secs(4);
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(3);
 const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 /// Half of what Larder permits a transaction at the least.
 const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -51,6 +52,8 @@ pub struct Target {
     counters: Counters,
     /// The writes that were not this mirror's as of an instant. They enter the ledger if the source answers after it.
     foreign: Option<(Vec<(String, i64)>, Instant)>,
+    /// Since when the source is back, while the counters prove nothing.
+    doubted: Option<Instant>,
     /// The rest of the large value that is being written.
     parts: Option<Parts>,
     /// The search indexes that this mirror has last copied.
@@ -70,6 +73,7 @@ impl Target {
             owes_reset: false,
             counters: Counters::default(),
             foreign: None,
+            doubted: None,
             parts: None,
             copied_indexes: Indexes::default(),
         })
@@ -141,7 +145,7 @@ impl Target {
             // It may be connected to the server that has just failed.
             self.reader.close();
             self.counters.forget_queries();
-            self.foreign = None;
+            (self.foreign, self.parts) = (None, None);
             self.owes_reset |= has_changed || found.is_none();
         }
         self.inspect().await?;
@@ -149,7 +153,7 @@ impl Target {
             Some(found) if found.holder == self.fence.marker.holder => self.fence.marker.writes = found.writes,
             None if is_claimed => {
                 self.check_emptied(has_changed).await?;
-                self.fence.marker.writes = ledger::Ledger::new(self.counters.read(&mut self.reader, true).await?);
+                self.fence.marker.writes = Ledger::new(self.counters.read(&mut self.reader, true).await?);
             }
             Some(_) if !has_changed => return Err(Error::Fatal(format!("another mirror has taken {}", self.reader))),
             // After a restart, the marker may also be that of an earlier mirror.
@@ -167,15 +171,15 @@ impl Target {
     }
 
     async fn admit(&mut self, found: Option<&Marker>) -> Result<()> {
-        let calls = self.counters.read(&mut self.reader, true).await?;
-        let admitted = self.claim.admit(&mut self.reader, found, calls).await?;
+        let reading = self.counters.read(&mut self.reader, true).await?;
+        let admitted = self.claim.admit(&mut self.reader, found, reading).await?;
         let Marker { holder, fences, .. } = std::mem::take(&mut self.fence.marker);
         self.fence.marker = Marker { holder, fences, ..admitted };
         Ok(())
     }
 
-    /// Fails if clients may have moved here while the source was away.
-    async fn check_writes(&mut self, source: Contact) -> Result<()> {
+    /// Why clients may have moved here while the source was away.
+    async fn judge_writes(&mut self, source: Contact) -> Result<Option<Objection>> {
         let was_away = source.absence >= ABSENCE_MIN;
         let marker = &mut self.fence.marker;
         let is_confirmed = |(_, read): &mut (_, Instant)| !was_away && read.elapsed() > source.silence;
@@ -183,16 +187,14 @@ impl Target {
             excess.into_iter().for_each(|(process, calls)| marker.writes.add(process, calls));
             marker.writes.retain(|process| self.counters.is_present(process));
         }
+        let waits = std::mem::take(&mut self.fence.has_run_script) || was_away;
         // Through the connection that writes, so that its node is not asked in the background.
-        let calls = self.counters.read(&mut self.fence.endpoint, was_away).await?;
+        let reading = self.counters.read(&mut self.fence.endpoint, waits).await?;
         if !was_away {
-            self.foreign = self.foreign.take().or(calls.map(|calls| (marker.writes.excess(&calls), Instant::now())));
-            return Ok(());
+            self.foreign.get_or_insert_with(|| (marker.writes.excess(&reading), Instant::now()));
+            return Ok(None);
         }
-        let evidence = marker.writes.judge(calls.as_ref());
-        let objection = evidence.objection(marker.is_shared(), source.absence >= LONG_ABSENCE);
-        marker.is_in_use |= objection.is_some();
-        objection.map_or(Ok(()), |objection| Err(in_use(&self.reader, objection)))
+        Ok(marker.writes.judge(&reading).objection(marker.is_shared, source.absence >= LONG_ABSENCE))
     }
 
     /// Fails unless the marker has vanished together with the keys, rather than by a promotion.
@@ -271,6 +273,11 @@ impl Store for Target {
         self.reader.read(keys).await
     }
 
+    async fn has(&mut self, keys: &[Key]) -> Result<Vec<bool>> {
+        self.hold().await?;
+        self.reader.has(keys).await
+    }
+
     fn tolerance(&self) -> Tolerance {
         self.reader.tolerance()
     }
@@ -297,8 +304,8 @@ impl Sink for Target {
     }
 
     async fn write_part(&mut self, key: &Key, item: &Item, is_first: bool) -> Result<Option<Written>> {
-        let parts = self.parts.take();
         self.hold().await?;
+        let parts = self.parts.take();
         self.write_next_part(key, item, parts.filter(|_| !is_first)).await
     }
 
@@ -309,11 +316,23 @@ impl Sink for Target {
 
     async fn keep_alive(&mut self, source: Contact) -> Result<Health> {
         self.hold().await?;
-        self.check_writes(source).await?;
-        // That may have opened a new session.
+        let objection = self.judge_writes(source).await?;
+        // A server that has not answered may yet show that nobody has written.
+        let is_pending = objection == Some(Objection::Doubt) && source.silence < ABSENCE_MIN;
+        self.doubted = is_pending.then(|| self.doubted.unwrap_or_else(Instant::now));
+        self.fence.marker.is_in_use = objection.is_some();
+        if let Some(objection) = objection
+            && (objection == Objection::Writes || self.doubted.is_some_and(|since| since.elapsed() > DOUBT_TIMEOUT))
+        {
+            return Err(in_use(&self.reader, objection));
+        }
+        // The counters may have come through a new session.
         self.hold().await?;
         self.fence.marker.synced_ms = source.lag.map(|lag| clock::unix_ms().saturating_sub(lag.as_millis() as u64));
         self.fence.renew().await?;
-        Ok(self.counters.health())
+        match objection {
+            Some(_) => Err(Error::Transient(format!("{} does not show that no client has written there", self.reader))),
+            None => Ok(self.counters.health()),
+        }
     }
 }

@@ -121,10 +121,11 @@ impl Target {
         let prolong = command!["PEXPIRE", name, PART_TTL_MS];
         let mut commands = vec![if is_begun { prolong.clone() } else { command!["UNLINK", name] }];
         if is_last {
+            commands.push(payload::expiry(name.as_bytes(), item));
             // RENAME would free the old value while all clients wait. Only a transaction hides the gap.
             commands.extend((!self.fence.is_sharded).then(|| command!["UNLINK", key.name]));
             commands.push(command!["RENAME", name, key.name]);
-            commands.extend(self.dialect.metadata(key, item));
+            commands.extend(self.dialect.blessing(key, item));
         } else {
             let Ok(part) = parts.next(self.dialect.argument_bytes) else { return Ok(Some(self.too_long())) };
             commands.extend(part.into_iter().chain([prolong]));

@@ -48,19 +48,16 @@ impl Dialect {
         std::iter::once(restore).chain(self.blessing(key, item)).collect()
     }
 
-    /// The commands that give an existing key the TTL and the blessing of an item.
-    pub fn metadata(&self, key: &Key, item: &Item) -> Vec<Command> {
-        let expiry = item
-            .deadline_ms
-            .map_or(command!["PERSIST", key.name], |at| command!["PEXPIREAT", key.name, at.to_string()]);
-        std::iter::once(expiry).chain(self.blessing(key, item)).collect()
-    }
-
     /// A blessing survives an overwrite, so it must also be cleared.
-    fn blessing(&self, key: &Key, item: &Item) -> Option<Command> {
+    pub fn blessing(&self, key: &Key, item: &Item) -> Option<Command> {
         let change = if item.attributes.filter(|_| self.has_blessings)?.is_blessed { "SET" } else { "CLEAR" };
         Some(command!["BLESS", change, key.name, "NO-EVICT"])
     }
+}
+
+/// The command that gives an existing key the TTL of an item.
+pub fn expiry(name: &[u8], item: &Item) -> Command {
+    item.deadline_ms.map_or(command!["PERSIST", name], |at| command!["PEXPIREAT", name, at.to_string()])
 }
 
 pub fn body(payload: &[u8]) -> &[u8] {

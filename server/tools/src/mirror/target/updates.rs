@@ -4,7 +4,7 @@
 //! commands without a transaction. Any surprise leaves a key to be copied whole.
 
 use super::Target;
-use super::payload::body;
+use super::payload::{body, expiry};
 use crate::endpoint::link::{Command, Reply, command};
 use crate::mirror::model::{Base, Key, Result, Update};
 use bytes::Bytes;
@@ -123,7 +123,8 @@ impl Target {
                 }
             }
         }
-        self.dialect.metadata(key, &update.item).into_iter().for_each(|command| script.add(command));
+        script.add(expiry(name, &update.item));
+        self.dialect.blessing(key, &update.item).into_iter().for_each(|command| script.add(command));
         script.0.push((length_command(key, &update.patch), length));
         Some(script)
     }

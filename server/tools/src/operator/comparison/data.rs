@@ -10,7 +10,6 @@ use crate::operator::Progress;
 use crate::replies::retry;
 use bytes::Bytes;
 use larder_base::clock;
-use larder_client::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -78,10 +77,8 @@ impl Pair<'_> {
 
     /// The other keys were compared when the source was scanned.
     async fn absent_from_source(&mut self, keys: Vec<Key>) -> Result<Vec<Key>> {
-        let commands: Vec<_> = keys.iter().map(|key| (key.clone(), vec!["EXISTS".into(), key.name.clone()])).collect();
-        let replies = retry(async || self.source.pipeline(&commands).await).await?;
-        let absent = keys.into_iter().zip(replies).filter(|(_, reply)| *reply != Ok(Value::Integer(1)));
-        Ok(absent.map(|(key, _)| key).collect())
+        let found = retry(async || self.source.has(&keys).await).await?;
+        Ok(keys.into_iter().zip(found).filter(|(_, exists)| !exists).map(|(key, _)| key).collect())
     }
 
     /// Reads keys on both sides, holding one reply of each at a time, and counts them in `report`.
