@@ -167,7 +167,9 @@ class Application:
         """A job counts from the moment at which it is queued, whichever list or worker has it."""
         self.finished()
         jobs = Job.fetch_many(self.jobs, self.client)
-        return sum(job is not None and job.origin == queue.name and job.get_status(refresh=False) != "finished" for job in jobs)
+        return sum(
+            job is not None and job.origin == queue.name and job.get_status(refresh=False) != "finished" for job in jobs
+        )
 
     @contextmanager
     def idle(self) -> Iterator[None]:
@@ -220,7 +222,9 @@ def start_sentinel(machine: Machine, primary: Server) -> Server:
     return Server(machine.start(machine.options.redis, settings, "--sentinel", "--bind", HOST, "--port", port), port)
 
 
-def move(application: Application, nodes: list[Server], redis: Server, sentinel: Server, *flags: str) -> tuple[Server, Process]:
+def move(
+    application: Application, nodes: list[Server], redis: Server, sentinel: Server, *flags: str
+) -> tuple[Server, Process]:
     """Returns the node that the application uses afterwards, and the mirror."""
     machine, source = application.machine, url(sentinel.port)
     print(f"1. Import from Redis into {len(nodes)} nodes")
@@ -253,7 +257,9 @@ def move(application: Application, nodes: list[Server], redis: Server, sentinel:
     return entry, mirror
 
 
-def return_in_an_emergency(application: Application, nodes: list[Server], redis: Server, sentinel: Server, mirror: Process) -> None:
+def return_in_an_emergency(
+    application: Application, nodes: list[Server], redis: Server, sentinel: Server, mirror: Process
+) -> None:
     # A failure loses the writes within the mirror's lag. Here there are none, so that every write can be checked.
     with application.idle():
         application.client.set("last write", 1)

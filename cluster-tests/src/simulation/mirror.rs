@@ -15,12 +15,11 @@ use crate::process::Value;
 use bytes::Bytes;
 use larder_base::env::Env;
 use larder_client::Value as Reply;
+use larder_tools::endpoint::model::{Changes, Error, Feed, Identity, Item, Key, Read, Result, Scope, Store};
+use larder_tools::endpoint::wire;
 use larder_tools::mirror::copier::Mirror;
 use larder_tools::mirror::equality::is_same;
-use larder_tools::mirror::model::{
-    Changes, Contact, Definitions, Error, Feed, Health, Identity, Item, Key, Read, Result, Scope, Sink, Store, Written,
-};
-use larder_tools::mirror::wire;
+use larder_tools::mirror::sink::{Contact, Definitions, Health, Sink, Written};
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};

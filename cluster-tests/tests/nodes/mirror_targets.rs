@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use cluster_tests::process::{Client, Cluster, RedisServer, Value, leave_out, wait_until};
 use larder_client::Options;
+use larder_tools::endpoint::markers::{LEASE_KEY, MARKER_KEY};
+use larder_tools::endpoint::model::{Error, Identity, Item, Key, Read, Scope, Store};
+use larder_tools::endpoint::origin::Origin;
+use larder_tools::endpoint::server::Server;
 use larder_tools::endpoint::{Cursor, Endpoint};
-use larder_tools::import::{Origin, Server};
-use larder_tools::mirror::model::{
-    Contact, Error, Identity, Item, Key, LEASE_KEY, MARKER_KEY, Read, Scope, Sink, Store, Written,
-};
-use larder_tools::mirror::target::{Claim, Target};
+use larder_tools::mirror::sink::{Contact, Sink, Written};
+use larder_tools::mirror::target::{Claim, MirrorTarget};
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -59,8 +60,8 @@ fn plain() -> Claim {
     }
 }
 
-async fn claim(address: SocketAddr, claim: Claim) -> Result<Target, Error> {
-    Target::claim(connect(address).await, claim).await
+async fn claim(address: SocketAddr, claim: Claim) -> Result<MirrorTarget, Error> {
+    MirrorTarget::claim(connect(address).await, claim).await
 }
 
 fn key(name: &str) -> Key {
@@ -80,7 +81,7 @@ fn large_list() -> (Key, Option<Item>) {
     (key("list"), item(&[&[1, 0x80][..], &30_000u32.to_be_bytes(), &[50; 51].repeat(30_000)].concat()))
 }
 
-async fn set(target: &mut Target, name: &str, text: &str) -> Result<Written, Error> {
+async fn set(target: &mut MirrorTarget, name: &str, text: &str) -> Result<Written, Error> {
     settled!(target.write(&[string(name, text)])).map(|mut results| results.remove(0))
 }
 

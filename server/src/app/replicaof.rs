@@ -11,9 +11,9 @@ use larder_config::{Settings, setting};
 use larder_engine::bus::message::Topic;
 use larder_engine::node::{FollowState, NodePort, ReplicationSource};
 use larder_telemetry::Stats;
-use larder_tools::import::{
-    ADVICE, Evictions, HOLDING, Hold, Origin, Phase, RELEASING, Server, SourceFollower, Status,
-};
+use larder_tools::endpoint::origin::Origin;
+use larder_tools::endpoint::server::Server;
+use larder_tools::import::{ADVICE, Evictions, HOLDING, Hold, Phase, RELEASING, SourceFollower, Status};
 use parking_lot::Mutex;
 use std::fs;
 use std::path::PathBuf;

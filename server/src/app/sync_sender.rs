@@ -10,7 +10,7 @@ use larder_engine::node::SentKeys;
 use larder_protocol::slot_of;
 use larder_rdb::file_writer::{FileWriter, TargetServer};
 use larder_tools::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
-use larder_tools::import::Server;
+use larder_tools::endpoint::server::Server;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 
 use super::checkpoint;
 use super::manifest::Manifest;
-use crate::import::markers::is_mirror_key;
+use crate::endpoint::markers::is_mirror_key;
 use crate::indexes::{Fidelity, Index};
 use crate::{ExitError, failed};
 use larder_base::ids::PartitionId;

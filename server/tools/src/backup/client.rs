@@ -1,7 +1,7 @@
 //! An endpoint for backups: it repeats commands through failovers, and the loss of its initial node.
 
+use crate::endpoint::server::Server;
 use crate::endpoint::{Endpoint, info};
-use crate::import::Server;
 use crate::indexes::Channel;
 use crate::replies::{self, Command, Error, Reply, is_transient};
 use crate::{ExitError, failed, unreachable};

@@ -6,8 +6,8 @@
 
 use super::client::ClusterClient;
 use super::snapshot::dump_snapshot;
-use crate::import::markers::is_mirror_key;
-use crate::import::with_true_times;
+use crate::endpoint::held_times::with_true_times;
+use crate::endpoint::markers::is_mirror_key;
 use crate::replies::{Reply, SCAN_COUNT, scan_page};
 use crate::{ExitError, failed};
 use bytes::Bytes;
@@ -166,7 +166,7 @@ fn unread(key: &[u8], reason: &str) -> ExitError {
     failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
 }
 
-/// Whoever loads the file would not release TTLs that an import has on hold.
+/// A server that loads the file would not release TTLs that an import has on hold.
 pub(super) fn write_item(
     file: &mut FileWriter,
     key: &[u8],

@@ -2,8 +2,9 @@
 
 use super::info::{self, Database};
 use super::link::{command, is_unavailable, text_of};
+use super::markers::{LEASE_KEY, MARKER_KEY};
+use super::model::{Result, Scope};
 use super::{Endpoint, NO_DATABASE, select};
-use crate::mirror::model::{LEASE_KEY, MARKER_KEY, Result, Scope};
 
 /// How many databases are counted in a round trip: one more than the default, so that the first finds the end.
 const DATABASES_STEP: u16 = 17;

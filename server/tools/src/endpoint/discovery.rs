@@ -1,8 +1,9 @@
 //! Finds the servers that have the keys now, and connects to them.
 
 use super::link::{HANDSHAKE_TIMEOUT, Instance, Link, command, refusal};
-use crate::import::{Primary, Server};
-use crate::mirror::model::{Error, Result};
+use super::model::{Error, Result};
+use super::origin::Primary;
+use super::server::Server;
 use futures::future::{select_ok, try_join_all};
 use larder_client::{Address, Topology, Value};
 use larder_commands::cluster::larder::Status;

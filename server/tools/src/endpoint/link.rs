@@ -1,9 +1,8 @@
 //! A connection to one server, and what that server says about itself.
 
-use super::info;
-use crate::import::Server;
-use crate::mirror::model::{Error, Identity, Result};
-use crate::mirror::wire;
+use super::model::{Error, Identity, Result};
+use super::server::Server;
+use super::{info, wire};
 use bytes::Bytes;
 use larder_client::{Address, Connection, Options, Value};
 use std::str::FromStr;

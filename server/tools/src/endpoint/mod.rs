@@ -5,17 +5,24 @@
 
 mod databases;
 mod discovery;
+pub(crate) mod held_times;
 pub mod info;
 pub(crate) mod link;
+pub mod markers;
+pub mod model;
+pub mod origin;
+pub mod server;
 mod slices;
 mod store;
+pub mod wire;
 
 use self::discovery::{Directory, Session};
 use self::link::{Command, Instance, Link, Reply, command, is_unavailable, refusal};
 use crate::Failure;
-use crate::import::{Origin, Primary, Server};
-use crate::mirror::model::{Error, Identity, Key, Result};
-use crate::mirror::wire;
+use model::{Error, Identity, Key, Result};
+use origin::{Origin, Primary};
+use server::Server;
+
 use bytes::Bytes;
 use futures::future::try_join_all;
 use larder_client::{Address, Value};

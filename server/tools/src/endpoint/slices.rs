@@ -1,8 +1,8 @@
 //! Reads a large value of a Larder through a value cursor: in slices, and then as patches.
 
 use super::Endpoint;
-use crate::mirror::model::{Base, Error, Item, Key, Read, Result, Store, Update};
-use crate::mirror::wire::{self, Slice, malformed};
+use super::model::{Base, Error, Item, Key, Read, Result, Store, Update};
+use super::wire::{self, Slice, malformed};
 use larder_base::byte_reader::ByteReader;
 use larder_commands::cluster::larder::changes::{READ_AND_FOLLOW, READ_ONCE, STRING};
 use larder_commands::generic::dump::{outline, payload};

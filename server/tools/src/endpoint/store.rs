@@ -1,13 +1,11 @@
 //! Scans and reads the keys, functions and search indexes of an endpoint.
 
-use super::info;
+use super::held_times::with_true_times;
 use super::link::{Command, Instance, Reply, command, is_unavailable, reply_of, text_of};
-use super::{Endpoint, NO_DATABASE, select};
-use crate::import::{Server, with_true_times};
+use super::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Tolerance, Update};
+use super::server::Server;
+use super::{Endpoint, NO_DATABASE, info, select, wire};
 use crate::indexes::{self, Channel, Indexes};
-use crate::mirror::equality::Tolerance;
-use crate::mirror::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Update};
-use crate::mirror::wire;
 use crate::replies::{retry, scan_page};
 use bytes::Bytes;
 use larder_base::clock;

@@ -1,10 +1,10 @@
 //! Decides whether a replication stream is current. Offsets count only within one replication history, and those of a
 //! replica only while it hears from its primary.
 
-use super::Server;
 use super::link::ReplicationOffset;
 use super::status::{Phase, Status, Stream};
 use crate::endpoint::info;
+use crate::endpoint::server::Server;
 use crate::{ExitError, Outcome, failed, unreachable};
 use larder_client::{Address, Connection, Error};
 use std::sync::Arc;

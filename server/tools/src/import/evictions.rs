@@ -1,8 +1,9 @@
 //! Distinguishes evicted keys from expired ones, since both lower the key count.
 
+use super::Target;
 use super::handoff::other_nodes;
-use super::{Server, Target};
 use crate::endpoint::info;
+use crate::endpoint::server::Server;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 

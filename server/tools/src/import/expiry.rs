@@ -9,29 +9,12 @@
 use bytes::Bytes;
 use larder_base::limits::HELD_EXPIRY_MS;
 use larder_rdb::rewrite;
-use std::borrow::Cow;
-use std::cell::Cell;
 
 /// The stored (held) form of an expiry time. Times after the year 2527 need no hold; they are only kept out of the
 /// range of held ones.
 pub(super) fn held(at_ms: u64) -> u64 {
     let shifted = at_ms.saturating_add(HELD_EXPIRY_MS.start);
     if HELD_EXPIRY_MS.contains(&shifted) { shifted } else { at_ms.max(HELD_EXPIRY_MS.end) }
-}
-
-/// The true time, if this one is held.
-pub(crate) fn released(at_ms: u64) -> Option<u64> {
-    HELD_EXPIRY_MS.contains(&at_ms).then(|| at_ms - HELD_EXPIRY_MS.start)
-}
-
-/// An item with the true expiry times of its key and its fields, for a server that knows no hold.
-pub(crate) fn with_true_times(deadline_ms: Option<u64>, payload: &[u8]) -> (Option<u64>, Cow<'_, [u8]>) {
-    let has_held_fields = Cell::new(false);
-    let rewritten = rewrite::with_field_expiry(payload, |at_ms| {
-        released(at_ms).inspect(|_| has_held_fields.set(true)).unwrap_or(at_ms)
-    });
-    let payload = rewritten.filter(|_| has_held_fields.get()).map_or(Cow::Borrowed(payload), Cow::Owned);
-    (deadline_ms.map(|at_ms| released(at_ms).unwrap_or(at_ms)), payload)
 }
 
 /// The unit and the origin of a time argument.
@@ -132,6 +115,7 @@ fn hold_restore(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::endpoint::held_times::released;
 
     #[test]
     fn held_times_keep_their_order_and_come_back() {

@@ -1,10 +1,10 @@
 //! Decodes the replication stream of a source server.
 
-use super::Server;
 use super::currency::until_replaced;
 use super::link::Link;
 use super::spool::Spool;
 use super::status::Stream;
+use crate::endpoint::server::Server;
 use bytes::{Bytes, BytesMut};
 use larder_protocol::{CommandBatch, Limits, RequestDecoder};
 use std::path::Path;
@@ -84,7 +84,7 @@ async fn receive(mut source: Server, mut link: Link, spool: Arc<Spool>, stream: 
         link = loop {
             tokio::time::sleep(PAUSE).await;
             source = stream.primary.locate().await;
-            match source.link(Some(&link.place)).await {
+            match Link::open(&source, Some(&link.place)).await {
                 Ok(next) if next.is_whole => {
                     return spool.end(format!("{} does not remember all of its writes since then", source.address));
                 }

@@ -1,12 +1,13 @@
 //! Replicates a running server, or all primaries of a Redis Cluster: a full sync, then the stream of writes.
 
 use super::feed::WriteStream;
-use super::link::LinkError;
-use super::markers::LEASE_KEY;
-use super::origin::{Origin, Primaries, Primary, RESHARDED};
+use super::link::Link;
 use super::status::{Phase, Status, Stream};
 use super::writes::{deletes_documents, search_write};
-use super::{Hold, ImportStats, LoadProgress, Server, Target, survey};
+use super::{Hold, ImportStats, LoadProgress, Target, survey};
+use crate::endpoint::markers::LEASE_KEY;
+use crate::endpoint::origin::{Origin, Primaries, Primary, RESHARDED};
+use crate::endpoint::server::{LinkError, Server};
 use crate::endpoint::{Endpoint, info};
 use crate::indexes::{self, Indexes};
 use crate::replies::is_transient;
@@ -232,7 +233,7 @@ impl SourceFollower {
             let mut file = tempfile::tempfile_in(&self.directory)
                 .map_err(|error| failed(format!("{}: {error}", self.directory.display())))?;
             let received = async {
-                let mut link = source.link(None).await?;
+                let mut link = Link::open(&source, None).await?;
                 self.status.set_trouble(None);
                 link.items(&file, &on_progress).await?;
                 file.rewind()?;

@@ -4,10 +4,10 @@
 //! ends with its process. So a node that has held keys and sees no subscriber knows that they were abandoned, and
 //! warns.
 
-use super::Server;
 use super::handoff::other_nodes;
 use super::release::{self, ReleaseSummary};
 use super::target::is_transient;
+use crate::endpoint::server::Server;
 use crate::{ExitError, failed};
 use larder_client::{Connection, Error};
 use parking_lot::Mutex;

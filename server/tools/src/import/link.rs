@@ -7,9 +7,8 @@
 //! ```
 //! The server drops a replica that takes its writes too slowly, so they are received at once and wait in a [`Spool`].
 
-use super::Server;
 use super::spool::Spool;
-use crate::{ExitError, failed, unreachable};
+use crate::endpoint::server::{LinkError, Server};
 use bytes::BytesMut;
 use larder_client::{BytesLink, Connection, Error, Value};
 use larder_frontend::resp::{self, Reply, ReplyDecoder};
@@ -34,59 +33,6 @@ pub(super) struct ReplicationOffset {
     /// The replication id that the offset belongs to.
     pub history: String,
     pub offset: u64,
-}
-
-/// Why a replication link failed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum LinkError {
-    /// It is loading its own data, or has lost its own source.
-    #[error("{0}")]
-    NotNow(String),
-    #[error("it refuses PSYNC: {0}")]
-    Refused(String),
-    /// It denies access.
-    #[error("{0}")]
-    Denied(String),
-    /// The snapshot cannot be written to a temporary file.
-    #[error("the items cannot be kept in the directory for temporary files: {0}")]
-    TempFile(io::Error),
-    #[error(transparent)]
-    Lost(#[from] io::Error),
-}
-
-impl From<Error> for LinkError {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Reply(text) if text.starts_with("LOADING") => Self::NotNow(text),
-            Error::Reply(text) => Self::Denied(text),
-            error => Self::Lost(io::Error::other(error)),
-        }
-    }
-}
-
-impl LinkError {
-    /// The exit code and message for the operator.
-    pub fn explain(self, source: &Server) -> ExitError {
-        let name = &source.address;
-        match self {
-            Self::Refused(reason) | Self::Denied(reason) if reason.starts_with("NOAUTH") => failed(format!(
-                "{name} wants a password: give redis://:PASSWORD@HOST:PORT or LARDER_URL_PASSWORD, or masterauth for REPLICAOF"
-            )),
-            Self::TempFile(_) => failed(self),
-            Self::Refused(reason) => {
-                let reason = reason.trim_end_matches('.');
-                failed(format!("{name} refuses PSYNC: {reason}. `larder import --follow` can start without it"))
-            }
-            Self::Denied(reason) | Self::NotNow(reason) => failed(format!("{name}: {reason}")),
-            Self::Lost(error) => {
-                let error = error.to_string();
-                let may_want_tls = source.tls.is_none() && !error.contains("Connection refused");
-                let advice = if may_want_tls { ". Perhaps it wants TLS" } else { "" };
-                let whose = if error.contains(&name.to_string()) { String::new() } else { format!("{name}: ") };
-                unreachable(format!("{whose}{error}{advice}"))
-            }
-        }
-    }
 }
 
 /// A replication connection to a source server.
@@ -178,7 +124,8 @@ fn psync_reply(line: &[u8], requested: Option<&ReplicationOffset>) -> Result<(Re
 
 impl Link {
     /// Sends PSYNC: resumes at `place`, or requests a full sync.
-    pub async fn open(mut connection: Connection, place: Option<&ReplicationOffset>) -> Result<Self, LinkError> {
+    pub async fn open(server: &Server, place: Option<&ReplicationOffset>) -> Result<Self, LinkError> {
+        let mut connection = server.connect_plainly().await?;
         // Servers from before 4.0 know none of these, and need none.
         ask(&mut connection, &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).await?;
         let info = ask(&mut connection, &[b"INFO", b"server"]).await?;

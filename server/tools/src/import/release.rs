@@ -1,8 +1,8 @@
 //! Gives held keys and hash fields their true expiry times (`expiry`), by a scan of the cluster. It may be repeated at
 //! any time.
 
-use super::expiry::released;
 use super::hold::HOLDING;
+use crate::endpoint::held_times::released;
 use crate::endpoint::info;
 use bytes::Bytes;
 use larder_base::clock;

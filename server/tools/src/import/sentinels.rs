@@ -3,7 +3,8 @@
 //! CLIENT PAUSE WRITE holds a Sentinel's PUBLISH, and its PINGs behind that. It then promotes a replica that is not
 //! paused, and whose writes nothing copies.
 
-use super::{Primary, Server};
+use crate::endpoint::origin::Primary;
+use crate::endpoint::server::Server;
 use futures::future::join_all;
 use larder_client::{Address, Value};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Replication progress of an import.
 
 use super::link::ReplicationOffset;
-use super::origin::{Primaries, Primary};
 use super::{ImportStats, LoadProgress};
+use crate::endpoint::origin::{Primaries, Primary};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

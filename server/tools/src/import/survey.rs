@@ -1,7 +1,7 @@
 //! Asks a running source what it has beside keys, functions and search indexes, since an import takes none of that.
 
-use super::Server;
 use crate::endpoint::info;
+use crate::endpoint::server::Server;
 use larder_client::{Connection, Error, Value};
 use larder_rdb::module_aux::{GEARS_LIBRARIES, ModuleData};
 

@@ -1,14 +1,15 @@
 //! The target of an import: the node that receives the items and writes.
 
+use super::Hold;
 use super::evictions::ExpiryTimes;
 use super::expiry::{held, hold_write};
 use super::follower::StopReason;
 use super::handoff::Handoff;
-use super::markers::is_mirror_key;
 use super::sample::Sample;
 use super::writes::{divided, has_metadata, is_about_producers, is_duplicate, is_settled, translated};
-use super::{Hold, Server};
 use crate::endpoint::Endpoint;
+use crate::endpoint::markers::is_mirror_key;
+use crate::endpoint::server::Server;
 use crate::indexes::{self, Indexes};
 use crate::{Outcome, failed, unreachable};
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! Translates replicated writes into commands that Larder supports.
 
-use super::markers::is_mirror_key;
+use crate::endpoint::markers::is_mirror_key;
 use crate::indexes::is_absent;
 use bytes::Bytes;
 use larder_rdb::{KEY_METADATA, rewrite};

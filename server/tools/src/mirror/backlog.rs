@@ -3,7 +3,7 @@
 //! Each piece of work has a time, `since_ns`: the writes for which it stands were all acknowledged later. The target
 //! therefore has every write from before the earliest of these times.
 
-use super::model::{Changes, Key, Scope};
+use crate::endpoint::model::{Changes, Key, Scope};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 /// The time of work that may stand for any write, and of work that stands for none that is known.

@@ -6,10 +6,10 @@
 
 use super::backlog::{Backlog, NO_WRITE, UNKNOWN};
 use super::large::{Assembly, Lane};
-use super::model::{
-    ABSENCE_MIN, Contact, Definitions, Error, Feed, Health, Key, LEASE_KEY, Read, Result, Scope, Sink, Store,
-};
 use super::scan::{Scan, differing};
+use super::sink::{ABSENCE_MIN, Contact, Definitions, Health, Sink};
+use crate::endpoint::markers::LEASE_KEY;
+use crate::endpoint::model::{Error, Feed, Key, Read, Result, Scope, Store};
 use larder_base::env::Env;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Decides whether two servers have the same state of a key. Encodings, and whatever has expired, never count.
 
-use super::model::Item;
-use crate::import::released;
+use crate::endpoint::held_times::released;
+use crate::endpoint::model::{Item, Tolerance};
 use larder_client::Value;
 use larder_commands::generic::CanonicalValue;
 use larder_rdb::rewrite::portable;
@@ -10,16 +10,6 @@ use std::hash::{BuildHasher, BuildHasherDefault, Hash};
 
 /// Expiry times that were transferred as relative TTLs, as before Redis 7, differ by less than this.
 const TTL_TOLERANCE_MS: u64 = 1000;
-
-/// Which differences are overlooked.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tolerance {
-    Exact,
-    /// What copying to or from Redis may change: relative TTLs, and order and rounding in JSON documents.
-    Copied,
-    /// Also what replaying the writes of Redis may change: TTLs on hold, and the bookkeeping of streams.
-    Replayed,
-}
 
 /// The terms of a comparison.
 #[derive(Debug, Clone, Copy)]
@@ -158,7 +148,7 @@ pub fn flatten(value: &Value, out: &mut Vec<Vec<u8>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mirror::model::Attributes;
+    use crate::endpoint::model::Attributes;
     use larder_base::limits::HELD_EXPIRY_MS;
     use larder_rdb::Writer;
 

@@ -3,8 +3,9 @@
 //! No batch copies a key while it is in the lane, so it never goes back.
 
 use super::copier::{Copier, IDLE_PERIOD, Mirror, SECOND_NS, State};
-use super::model::{Base, Item, Key, Result, Sink, Store, Written};
+use super::sink::{Sink, Written};
 use super::transfer::{rest_ns, size_of_item, to_write, unless_unreadable};
+use crate::endpoint::model::{Base, Item, Key, Result, Store};
 use std::collections::{BTreeMap, VecDeque};
 
 /// No further value is read while so many bytes wait to be written.

@@ -2,9 +2,10 @@
 //!
 //! Notifications have no cursor. So whenever one may have been missed, all subscriptions begin again, with a scan.
 
-use super::model::{Changes, Error, Feed, Key, Result, Scope};
 use crate::endpoint::info;
-use crate::import::{Origin, Primaries, Server};
+use crate::endpoint::model::{Changes, Error, Feed, Key, Result, Scope};
+use crate::endpoint::origin::{Origin, Primaries};
+use crate::endpoint::server::Server;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use larder_client::{Connection, Value};

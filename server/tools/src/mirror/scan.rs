@@ -1,7 +1,7 @@
 //! Finds the keys that differ between source and target, a page at a time, so that changes are copied in between.
 
 use super::equality::Equality;
-use super::model::{Item, Key, Read, Result, Scope, Store};
+use crate::endpoint::model::{Item, Key, Read, Result, Scope, Store};
 use larder_base::planted::{Bug, planted};
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};

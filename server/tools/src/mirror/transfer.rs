@@ -2,7 +2,8 @@
 
 use super::backlog::NO_WRITE;
 use super::copier::{BATCH_KEYS, Copier, SECOND_NS, State, page};
-use super::model::{Base, Item, Key, Read, Result, Sink, Store, Written};
+use super::sink::{Sink, Written};
+use crate::endpoint::model::{Base, Item, Key, Read, Result, Store};
 use larder_base::planted::{Bug, planted};
 
 /// A key of this size rests after each copy, so that it takes at most a tenth of the time.

@@ -4,13 +4,14 @@ use super::comparison::sampling::{self, Comparison};
 use super::signals::Signals;
 use super::{Progress, Remote, follow, url};
 use crate::endpoint::Endpoint;
+use crate::endpoint::model::{Attributes, Item, Key, Read, Scope, Store};
+use crate::endpoint::origin::Origin;
+use crate::endpoint::server::Server;
 use crate::import::{
-    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target, survey,
+    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, ReleaseSummary, Sample, Target, survey,
 };
-use crate::mirror::model::{Attributes, Item, Key, Read, Scope, Store};
 use crate::replies::retry;
-use crate::report_warning;
-use crate::{ExitError, Outcome, failed, misconfigured, say};
+use crate::{ExitError, Outcome, failed, misconfigured, report_warning, say};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_rdb::file::{FileItem, FileValue};

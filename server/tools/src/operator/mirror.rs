@@ -5,16 +5,16 @@ use super::replace::Losses;
 use super::signals::{Signals, Stop};
 use super::url::{check_database, origin_of, scope_of};
 use super::{Progress, Remote, STATUS, comparison};
+use crate::endpoint::model::{Error, Feed, Scope};
+use crate::endpoint::origin::Origin;
+use crate::endpoint::wire::ChangeFeed;
 use crate::endpoint::{Endpoint, View};
-use crate::import::{HOLDING, Origin, RELEASING};
+use crate::import::{HOLDING, RELEASING};
 use crate::mirror::copier::{Mirror, Report, check_echo};
-use crate::mirror::model::{Error, Feed, Scope};
 use crate::mirror::target::fitness::memory_warnings;
-use crate::mirror::target::{Claim, Target};
-use crate::mirror::wire::ChangeFeed;
+use crate::mirror::target::{Claim, MirrorTarget};
 use crate::replies::retry;
-use crate::report_warning;
-use crate::{Failure, Outcome, failed, say, unreachable};
+use crate::{Failure, Outcome, failed, report_warning, say, unreachable};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_base::env::Env;
@@ -114,7 +114,7 @@ async fn prepare(job: &mut Job, json: bool, progress: &Progress) -> Outcome {
     }
     retry(async || memory_warnings(source, target, &claim.scope).await).await?.into_iter().for_each(report_warning);
     if claim.replace {
-        retry(async || Target::check(target.another(), claim.clone()).await).await?;
+        retry(async || MirrorTarget::check(target.another(), claim.clone()).await).await?;
         Losses::count(source, target, &claim.scope, progress).await?.announce(&target, *is_dry_run, json);
     }
     Ok(())
@@ -137,7 +137,7 @@ pub(super) async fn run(remote: &Remote, mut job: Job, mut feed: impl Feed) -> O
     let display = Display { follows, is_incomplete, json: remote.json, keys_to_scan: keys };
     let (mut reporter, mut source_of_large) =
         (Reporter { source: source.another(), name, target: address }, source.another());
-    let claiming = async { Ok(Target::claim(target, claim).await?) };
+    let claiming = async { Ok(MirrorTarget::claim(target, claim).await?) };
     let mut target = signals.interrupt(claiming, "interrupted before anything was copied").await?;
     let copied = tokio::select! {
         reason = mirror.run(&mut feed, [&mut source, &mut source_of_large], &mut target) => Err(failed(reason)),
@@ -173,7 +173,7 @@ async fn clock_of(server: &mut Endpoint) -> Option<i64> {
     Some(seconds.as_i64()?.checked_mul(1000)? + micros.as_i64()? / 1000 - clock::unix_ms() as i64)
 }
 
-async fn release(target: &mut Target, keeps_marker: bool) -> Outcome {
+async fn release(target: &mut MirrorTarget, keeps_marker: bool) -> Outcome {
     let releasing = async {
         loop {
             match target.release(keeps_marker).await {

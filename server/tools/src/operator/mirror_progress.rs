@@ -2,8 +2,8 @@
 
 use super::Progress;
 use crate::endpoint::Endpoint;
+use crate::endpoint::model::Error;
 use crate::mirror::copier::{Mirror, Report};
-use crate::mirror::model::Error;
 use crate::{Outcome, report_warning, say};
 use larder_base::clock;
 use serde_json::json;

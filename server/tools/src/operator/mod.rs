@@ -1,6 +1,6 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove`, `upgrade` and `acknowledge`: they call
-//! subcommands of LARDER and show progress. `events`, `check`, `cordon`, `import`, `export`, `promote` (in `standby`), `backup`, `restore` and
-//! `follow` (in `postgres`) have files of their own.
+//! subcommands of LARDER and show progress. `events`, `check`, `cordon`, `import`, `export`, `promote` (in `standby`),
+//! `backup`, `restore` and `follow` (in `postgres`) have files of their own.
 
 pub mod address;
 mod affinity;
@@ -25,7 +25,7 @@ mod standby;
 mod tls;
 mod url;
 
-use crate::import::Server;
+use crate::endpoint::server::Server;
 use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};
 use clap::ArgMatches;
 use larder_client::{Address, Connection, Error, Options, Tls};

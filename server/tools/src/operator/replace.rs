@@ -2,7 +2,7 @@
 
 use super::Progress;
 use crate::endpoint::Endpoint;
-use crate::mirror::model::{Key, Read, Result, Scope, Store};
+use crate::endpoint::model::{Key, Read, Result, Scope, Store};
 use crate::replies::retry;
 use crate::{report_warning, say};
 use serde_json::json;

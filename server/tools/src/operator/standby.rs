@@ -2,12 +2,12 @@
 
 use super::Remote;
 use super::url::origin_of;
-use crate::endpoint::Endpoint;
-use crate::import::Origin;
-use crate::mirror::model::{Key, MARKER_KEY, Read};
+use crate::endpoint::markers::MARKER_KEY;
+use crate::endpoint::model::{Key, Read};
+use crate::endpoint::origin::Origin;
+use crate::endpoint::{Endpoint, wire};
 use crate::mirror::target::Marker;
 use crate::mirror::target::promotion::promote;
-use crate::mirror::wire;
 use crate::{Outcome, failed, say};
 use clap::ArgMatches;
 use larder_base::clock;

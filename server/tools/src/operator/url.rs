@@ -2,8 +2,9 @@
 
 use super::tls;
 use crate::endpoint::Endpoint;
-use crate::import::{Origin, Server};
-use crate::mirror::model::Scope;
+use crate::endpoint::model::Scope;
+use crate::endpoint::origin::Origin;
+use crate::endpoint::server::Server;
 use crate::{ExitError, Outcome, misconfigured};
 use clap::ArgMatches;
 use larder_client::Url;

@@ -2,9 +2,10 @@
 
 use super::ledger::Reading;
 use crate::endpoint::link::{Command, command, text_of};
+use crate::endpoint::model::Result;
+use crate::endpoint::server::Server;
 use crate::endpoint::{Endpoint, info};
-use crate::import::Server;
-use crate::mirror::model::{Health, Result};
+use crate::mirror::sink::Health;
 use larder_engine::spec::table;
 use larder_protocol::Flags;
 use std::collections::{BTreeMap, HashSet};

@@ -2,9 +2,9 @@
 
 use super::fence::{is_sharded, other_writers};
 use crate::endpoint::link::{command, text_of};
+use crate::endpoint::model::{Error, Result, Scope, Store};
 use crate::endpoint::{Cursor, Endpoint, info};
 use crate::import::survey;
-use crate::mirror::model::{Error, Result, Scope, Store};
 use larder_engine::node::plan::size;
 
 /// How many times as much a Larder may hold as a Redis with its `maxmemory`, by compression.

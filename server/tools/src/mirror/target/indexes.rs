@@ -1,13 +1,13 @@
 //! Keeps the target's search indexes equal to those of the source.
 
-use super::Target;
+use super::MirrorTarget;
 use crate::endpoint::link::{Command, Reply};
+use crate::endpoint::model::{Result, Store};
 use crate::indexes::{Channel, Fidelity, Index, Indexes, execute, plan};
-use crate::mirror::model::{Result, Store};
 
 /// Definitions cannot change in a transaction, so the marker is checked before each change instead. One that arrives
 /// late is undone at the next audit.
-impl Channel for Target {
+impl Channel for MirrorTarget {
     fn is_larder(&self) -> bool {
         self.reader.is_larder()
     }
@@ -18,7 +18,7 @@ impl Channel for Target {
     }
 }
 
-impl Target {
+impl MirrorTarget {
     pub(super) async fn write_indexes(&mut self, of_source: &Indexes) -> Result<Vec<String>> {
         let (wanted, mut present) = (self.claim.scope.overlapping(of_source.clone()), self.reader.indexes().await?);
         // Where FT.INFO shows less than was given, the index would otherwise be rebuilt at every audit.

@@ -1,8 +1,8 @@
 //! The value of the marker key, and the rules by which a mirror may take a target.
 
 use super::ledger::{LONG_ABSENCE, Ledger, Objection, Reading};
+use crate::endpoint::model::{Error, Identity, Key, Result, Scope, Store};
 use crate::endpoint::{Cursor, Endpoint};
-use crate::mirror::model::{Error, Identity, Key, Result, Scope, Store};
 use larder_base::clock;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

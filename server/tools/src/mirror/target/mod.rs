@@ -18,12 +18,10 @@ use self::ledger::{LONG_ABSENCE, Ledger, Objection};
 use self::marker::{first_key, in_use};
 use self::parts::Parts;
 use self::payload::Dialect;
-use super::equality::Tolerance;
-use super::model::{
-    ABSENCE_MIN, Base, Contact, Definitions, Error, Health, Item, Key, LEASE_KEY, MARKER_KEY, Read, Result, Scope,
-    Sink, Store, Update, Written,
-};
+use super::sink::{ABSENCE_MIN, Contact, Definitions, Health, Sink, Written};
 use crate::endpoint::link::command;
+use crate::endpoint::markers::{LEASE_KEY, MARKER_KEY};
+use crate::endpoint::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Tolerance, Update};
 use crate::endpoint::{Cursor, Endpoint};
 use crate::indexes::Indexes;
 use bytes::Bytes;
@@ -40,7 +38,7 @@ const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 /// Half of what Larder permits a transaction at the least.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
-pub struct Target {
+pub struct MirrorTarget {
     reader: Endpoint,
     fence: Fence,
     claim: Claim,
@@ -60,7 +58,7 @@ pub struct Target {
     copied_indexes: Indexes,
 }
 
-impl Target {
+impl MirrorTarget {
     fn new(endpoint: Endpoint, claim: Claim) -> Result<Self> {
         fitness::refusal(&endpoint).map_or(Ok(()), |reason| Err(Error::Fatal(reason)))?;
         let holder = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
@@ -260,7 +258,7 @@ impl Target {
     }
 }
 
-impl Store for Target {
+impl Store for MirrorTarget {
     type Cursor = Cursor;
 
     async fn scan(&mut self, scope: &Scope, cursor: &mut Cursor) -> Result<(Vec<Key>, bool)> {
@@ -291,7 +289,7 @@ impl Store for Target {
     }
 }
 
-impl Sink for Target {
+impl Sink for MirrorTarget {
     async fn write(&mut self, items: &[(Key, Option<Item>)]) -> Result<Vec<Written>> {
         self.hold().await?;
         self.write_items(items).await

@@ -1,9 +1,11 @@
 //! Builds a large collection at the target a part at a time, under a temporary name, and then renames it.
 
-use super::Target;
+use super::MirrorTarget;
 use super::payload::{self, OVERHEAD_BYTES, body};
 use crate::endpoint::link::{Command, command};
-use crate::mirror::model::{Item, Key, PART_PREFIX, Result, Written};
+use crate::endpoint::markers::PART_PREFIX;
+use crate::endpoint::model::{Item, Key, Result};
+use crate::mirror::sink::Written;
 use bytes::Bytes;
 use larder_client::Value;
 use larder_protocol::slot_of;
@@ -70,8 +72,8 @@ impl Parts {
     }
 }
 
-impl Target {
-    /// A step of [`Sink::write_part`](crate::mirror::model::Sink::write_part). What fails in parts is offered whole:
+impl MirrorTarget {
+    /// A step of [`Sink::write_part`](crate::mirror::sink::Sink::write_part). What fails in parts is offered whole:
     /// that needs neither other commands nor the memory for two versions.
     pub(super) async fn write_next_part(
         &mut self,

@@ -1,7 +1,7 @@
 //! Turns an item into the commands that store it at a given kind of server.
 
 use crate::endpoint::link::{Command, command};
-use crate::mirror::model::{Item, Key};
+use crate::endpoint::model::{Item, Key};
 use bytes::Bytes;
 use larder_keyspace::collections::stream::elements_of;
 use larder_rdb::stream::Stream;

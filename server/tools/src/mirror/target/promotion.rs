@@ -4,7 +4,8 @@ use super::Marker;
 use super::fence::{is_sharded, kill_other_writers};
 use crate::endpoint::Endpoint;
 use crate::endpoint::link::command;
-use crate::mirror::model::{Error, Key, MARKER_KEY, Result};
+use crate::endpoint::markers::MARKER_KEY;
+use crate::endpoint::model::{Error, Key, Result};
 use crate::replies::retry;
 
 /// Deletes the marker, and returns it. No mirror writes afterwards. The lease is left to expire: it tells a running

@@ -3,10 +3,10 @@
 //! One round trip watches and checks the keys, and the fence's transaction changes them. A sharded target gets the
 //! commands without a transaction. Any surprise leaves a key to be copied whole.
 
-use super::Target;
+use super::MirrorTarget;
 use super::payload::{body, expiry};
 use crate::endpoint::link::{Command, Reply, command};
-use crate::mirror::model::{Base, Key, Result, Update};
+use crate::endpoint::model::{Base, Key, Result, Update};
 use bytes::Bytes;
 use larder_client::Value;
 use larder_keyspace::collections::stream::StreamId;
@@ -59,7 +59,7 @@ fn length_command(key: &Key, patch: &Patch) -> Command {
     command![if matches!(patch, Patch::List { .. }) { "LLEN" } else { "XLEN" }, key.name]
 }
 
-impl Target {
+impl MirrorTarget {
     pub(super) async fn write_updates(&mut self, updates: &[(Key, Base, Update)]) -> Result<Vec<Option<u64>>> {
         let mut checks = Vec::new();
         for (key, base, update) in updates {

@@ -1,9 +1,10 @@
 //! Writes keys and function libraries through the fence.
 
-use super::Target;
+use super::MirrorTarget;
 use super::payload::{self, OVERHEAD_BYTES};
 use crate::endpoint::link::{Command, Reply, command, is_unavailable};
-use crate::mirror::model::{Error, Item, Key, Result, Scope, Written};
+use crate::endpoint::model::{Error, Item, Key, Result, Scope};
+use crate::mirror::sink::Written;
 use bytes::Bytes;
 
 /// A full target refuses a transaction as a whole. It is then offered the small values, and at last only the deletes.
@@ -16,7 +17,7 @@ struct Write<'a> {
     payload_bytes: usize,
 }
 
-impl Target {
+impl MirrorTarget {
     pub(super) async fn write_items(&mut self, items: &[(Key, Option<Item>)]) -> Result<Vec<Written>> {
         let (mut results, mut batch, mut bytes) = (vec![Written::Done; items.len()], Vec::new(), 0);
         for (position, (key, item)) in items.iter().enumerate() {

@@ -3,9 +3,9 @@
 use super::recheck::{Kind, Mismatch, recheck};
 use super::report::{Findings, Report};
 use crate::endpoint::Endpoint;
-use crate::import::released;
-use crate::mirror::equality::{Equality, Tolerance, digest};
-use crate::mirror::model::{Error, Key, Read, Result, Scope, Store};
+use crate::endpoint::held_times::released;
+use crate::endpoint::model::{Error, Key, Read, Result, Scope, Store, Tolerance};
+use crate::mirror::equality::{Equality, digest};
 use crate::operator::Progress;
 use crate::replies::retry;
 use bytes::Bytes;

@@ -1,8 +1,9 @@
 //! Finds what another server uses and Larder lacks: commands, modules and options of search indexes.
 
+use crate::endpoint::model::{Error, Result};
+use crate::endpoint::server::Server;
 use crate::endpoint::{Endpoint, info};
-use crate::import::{Server, survey};
-use crate::mirror::model::{Error, Result};
+use crate::import::survey;
 use crate::replies::{is_transient, retry};
 use crate::{report_warning, say};
 use larder_client::Value;

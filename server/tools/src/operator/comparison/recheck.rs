@@ -3,7 +3,7 @@
 //! A mismatch is a difference if neither side changes for the longest lag, or one side for three times as long: a write
 //! would have arrived by then, in either direction. What changes on both sides all the time cannot be decided.
 
-use crate::mirror::model::Result;
+use crate::endpoint::model::Result;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,9 +5,10 @@
 
 use crate::endpoint::Endpoint;
 use crate::endpoint::info::Database;
-use crate::import::{Sample, SampledKey, Server};
+use crate::endpoint::model::{Item, Key, Result, Store};
+use crate::endpoint::server::Server;
+use crate::import::{Sample, SampledKey};
 use crate::mirror::equality::{flatten, is_same, is_similar_document, same_number};
-use crate::mirror::model::{Item, Key, Result, Store};
 use crate::replies::{Command, command, text_of};
 use larder_base::clock;
 use larder_client::Value;

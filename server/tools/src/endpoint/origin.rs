@@ -1,9 +1,8 @@
 //! Finds the servers that have the data behind an address: itself, the primary that a Sentinel names, or all primaries
 //! of a Redis Cluster.
 
-use super::Server;
-use super::link::LinkError;
-use crate::endpoint::info;
+use super::info;
+use super::server::{LinkError, Server};
 use crate::{ExitError, Outcome, failed};
 use larder_client::{Address, Connection, Error, Options, Topology, Value};
 use larder_protocol::SLOTS;
@@ -56,7 +55,7 @@ impl Origin {
         }
     }
 
-    pub(super) async fn find(&self) -> Result<Primaries, LinkError> {
+    pub(crate) async fn find(&self) -> Result<Primaries, LinkError> {
         let primaries = self.discover().await?;
         if primaries.cluster.is_some() && primaries.is_migrating().await {
             return Err(LinkError::NotNow("its Redis Cluster is migrating slots".into()));
@@ -163,7 +162,7 @@ impl Primaries {
     /// Whether slots have moved between shards since the primaries were found, or are moving. A key that moves may be
     /// missed at both of its primaries, or its deletion at one may arrive after its creation at the other. `None` if no
     /// node answers.
-    pub(super) async fn have_resharded(&self) -> Option<bool> {
+    pub(crate) async fn have_resharded(&self) -> Option<bool> {
         let Some((nodes, before)) = &self.cluster else { return Some(false) };
         Some(self.is_migrating().await || shards(&any_topology(nodes).await?).1 != *before)
     }
@@ -181,7 +180,7 @@ impl Primaries {
     }
 }
 
-pub(super) const RESHARDED: &str = "slots have moved within the Redis Cluster";
+pub(crate) const RESHARDED: &str = "slots have moved within the Redis Cluster";
 
 impl Primary {
     pub(crate) fn fixed(server: Server) -> Arc<Self> {
@@ -215,7 +214,7 @@ impl Primary {
     }
 
     /// The Sentinel that names it, and the name.
-    pub(super) fn sentinel(&self) -> Option<(&Server, &str)> {
+    pub(crate) fn sentinel(&self) -> Option<(&Server, &str)> {
         if let Lookup::Sentinel { sentinel, name } = &self.lookup { Some((sentinel, name)) } else { None }
     }
 }

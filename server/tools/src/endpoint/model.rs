@@ -1,16 +1,13 @@
-//! The data that the parts of a mirror exchange, and the traits by which it also runs in the simulation.
+//! What is read from an endpoint, and the traits by which the simulation stands in for one.
 
 #![allow(async_fn_in_trait, reason = "callers know the concrete types, and so whether the futures are Send")]
 
-use super::equality::Tolerance;
-use crate::import::markers::is_mirror_key;
+use super::markers::is_mirror_key;
 use crate::indexes::{Index, Indexes};
 use bytes::Bytes;
 use larder_keyspace::value_cursors::Patch;
 use std::fmt;
-use std::time::Duration;
 
-pub use crate::import::markers::{LEASE_KEY, MARKER_KEY, PART_PREFIX};
 pub use crate::replies::{Error, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -93,16 +90,6 @@ pub enum Read {
     Unreadable(String),
 }
 
-/// The result of writing or deleting a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Written {
-    Done,
-    /// It had no effect, and may succeed later, as after OOM.
-    Deferred(String),
-    /// The target cannot hold the value. Its earlier value was deleted.
-    Refused(String),
-}
-
 /// A set of keys. The default is all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
@@ -166,17 +153,20 @@ pub struct Changes {
     pub is_complete: bool,
 }
 
-/// What a mirror copies beside keys. No feed reports their changes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Definitions {
-    pub libraries: Vec<Bytes>,
-    pub indexes: Indexes,
-}
-
 /// Says which keys of a source change. Its first changes are a scan of all keys.
 pub trait Feed {
     /// Does not wait for a change. After an error, the next poll continues where the last successful one ended.
     async fn poll(&mut self) -> Result<Changes>;
+}
+
+/// Which differences between two states of a key are overlooked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tolerance {
+    Exact,
+    /// What copying to or from Redis may change: relative TTLs, and order and rounding in JSON documents.
+    Copied,
+    /// Also what replaying the writes of Redis may change: TTLs on hold, and the bookkeeping of streams.
+    Replayed,
 }
 
 /// A server or cluster whose keys can be read, without counting as their use.
@@ -217,49 +207,4 @@ pub trait Store {
     async fn indexes(&mut self) -> Result<Indexes> {
         Ok(Indexes::default())
     }
-}
-
-/// A store that this mirror alone writes to. No write takes effect after a later one, even if its reply was lost.
-pub trait Sink: Store {
-    /// Stores or deletes distinct keys. One result for each.
-    async fn write(&mut self, items: &[(Key, Option<Item>)]) -> Result<Vec<Written>>;
-
-    /// Makes the function libraries and search indexes equal to these. Returns why some were refused.
-    async fn set_definitions(&mut self, definitions: &Definitions) -> Result<Vec<String>>;
-
-    /// Takes a short step towards storing a large item, and returns the result after the last one. Other keys may be
-    /// written in between. After an error, it must begin again.
-    async fn write_part(&mut self, key: &Key, item: &Item, _is_first: bool) -> Result<Option<Written>> {
-        Ok(self.write(&[(key.clone(), Some(item.clone()))]).await?.pop())
-    }
-
-    /// Applies updates to keys that are as their bases say. Returns each new length; `None` if it must be copied whole.
-    async fn update(&mut self, updates: &[(Key, Base, Update)]) -> Result<Vec<Option<u64>>> {
-        Ok(vec![None; updates.len()])
-    }
-
-    /// Renews the lease, about once a second. Fails for good if clients may have moved here from an absent source.
-    async fn keep_alive(&mut self, source: Contact) -> Result<Health>;
-}
-
-/// A source that is silent for this long may have lost its clients to the target.
-pub const ABSENCE_MIN: Duration = Duration::from_secs(2);
-
-/// How a mirror has been in touch with its source.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Contact {
-    /// The time since the last complete poll began.
-    pub silence: Duration,
-    /// The longest such time since the lease was last renewed.
-    pub absence: Duration,
-    pub lag: Option<Duration>,
-}
-
-/// What a target says about its memory.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Health {
-    /// How many keys it has evicted since it was claimed.
-    pub evicted: u64,
-    /// The sum of its servers' limits.
-    pub maxmemory: u64,
 }
