@@ -37,7 +37,10 @@ fn run_scenario(scenario: &str, nodes: usize, flags: &[&str]) -> String {
         }
     });
     conclude("", &missing);
-    if failed.is_empty() { failed } else { format!("\n=== {nodes} nodes with {flags:?}{failed}") }
+    if failed.is_empty() {
+        return failed;
+    }
+    format!("\n=== {nodes} nodes with {flags:?}{failed}\n--- the clients' node\n{}", cluster[entry].log())
 }
 
 /// Kills a node other than `entry`, if possible the one that leads the most. A single node is killed and restarted.
