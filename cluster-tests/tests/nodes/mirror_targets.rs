@@ -55,6 +55,7 @@ fn plain() -> Claim {
         source: Identity { id: "a".into(), losses: 0 },
         source_started_ms: None,
         scope: Scope::default(),
+        is_protected_only: false,
         replace: false,
         accept_loss: false,
     }

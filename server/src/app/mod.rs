@@ -56,7 +56,7 @@ pub fn run() -> ExitCode {
     let command = cli::command();
     let line = normalized(std::env::args_os(), |name| command.find_subcommand(name).is_some());
     let line = operator::address::with_help(&command, line);
-    let matches = command.get_matches_from(line);
+    let matches = operator::url::parse_or_exit(command, line);
     let result = match matches.subcommand() {
         Some(("serve", matches)) => serve::run(matches),
         Some(("dev", matches)) => dev::run(matches),

@@ -93,3 +93,13 @@ pub fn say(text: impl Display) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{}", printable_lines(&text.to_string())).and_then(|()| out.flush());
 }
+
+/// Prints a warning if the work takes a few seconds.
+pub(crate) async fn with_notice<T>(work: impl Future<Output = T>, notice: String) -> T {
+    let mut notifier = tokio::task::JoinSet::new();
+    notifier.spawn(async move {
+        tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+        report_warning(notice);
+    });
+    work.await
+}

@@ -42,7 +42,11 @@ fn long_queues_cost_by_their_changes_and_are_copied_whole_after_a_doubt() {
     let (source, target) = (cluster[0].address(), redis.address());
     fill(source, "RPUSH list", "#");
     fill(source, "XADD stream *", "f #");
-    let mirror = Mirror::start(source, target, &[]);
+    // Since the target has other keys, a write to it does not stop the mirror.
+    for side in [source, target] {
+        run(side, "SELECT 1; SET other 1");
+    }
+    let mirror = Mirror::start(source, target, &["--database", "0"]);
     let before = received_bytes(target);
     assert_each_arrives(CHANGES_AT_THE_ENDS, source, target);
     // Waiting for the changes has sent some commands, too.

@@ -25,6 +25,27 @@ fn writes_at_the_target_outlast_the_return_of_the_source() {
 }
 
 #[test]
+fn writes_at_the_target_are_reported_at_once_and_outlast_a_later_restart_of_the_mirror() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let cluster = Cluster::start(1, &[]);
+    let (source, target) = (cluster[0].address(), redis.address());
+    let mirror = Mirror::start(source, target, &[]);
+    run(target, "SET order 1");
+    // If the source has stalled meanwhile, the mirror stops with the same advice.
+    wait_until("the write is noticed", TIMEOUT, || {
+        mirror.log().contains("larder promote").then_some(()).ok_or(mirror.log())
+    });
+    drop(mirror);
+    run(target, &format!("DEL {LEASE}; CONFIG RESETSTAT"));
+    assert_ends(Mirror::begin(source, target, &[]).wait_exit(), 1, "larder promote");
+    assert_eq!(run(target, "GET order").text(), "1");
+
+    let url = format!("redis://:secret@{target}?password=secret");
+    let (code, said) = Mirror::spawn(source, &["promote", &url, &url]).wait_exit();
+    assert!(code == Some(2) && !said.contains("secret"), "{said}");
+}
+
+#[test]
 fn protected_keys_displace_others_at_a_full_target() {
     let flags = ["--maxmemory", "6mb"].map(String::from);
     let Ok(redis) = RedisServer::start_with(false, &flags) else { return leave_out("redis-server") };
@@ -40,6 +61,8 @@ fn protected_keys_displace_others_at_a_full_target() {
     mirror.wait_for("only protected keys");
     write("job", 200);
     wait_until("the jobs arrive", TIMEOUT, || (count("job") == 200).then_some(()).ok_or(count("job")));
+    let says_so = || run(target, &format!("GET {MARKER}")).text().contains(r#""is_incomplete":true"#);
+    wait_until("a promotion would say what is missing", TIMEOUT, || says_so().then_some(()).ok_or("it would not"));
     run(target, "CONFIG SET maxmemory 0");
     wait_until("the pages arrive", TIMEOUT, || (count("page") == 1500).then_some(()).ok_or(count("page")));
     assert_ends(mirror.finish(), 0, "caught_up");

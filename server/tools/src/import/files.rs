@@ -79,7 +79,10 @@ impl Files {
         // All are opened first, since a rewrite deletes them.
         let open = |path: &Path| {
             let name = path.display().to_string();
-            let file = File::open(path).map_err(|error| explained(&name, error))?;
+            let file = File::open(path).map_err(|error| match name.as_str() {
+                "-" => explained("standard input", NO_PIPE),
+                _ => explained(&name, error),
+            })?;
             let end = file.metadata().map_err(|error| explained(&name, error))?.len();
             Ok::<_, ExitError>(Part { name, file, rdb_end: 0, end })
         };
@@ -182,8 +185,10 @@ impl Part {
     }
 }
 
+const NO_PIPE: &str = "it is read twice, so it has to be a file and no pipe";
+
 fn rewind(name: &str, mut file: &File) -> Outcome {
-    file.rewind().map_err(|_| explained(name, "it is read twice, so it has to be a file and no pipe"))
+    file.rewind().map_err(|_| explained(name, NO_PIPE))
 }
 
 /// Reads the RDB part of a file, and returns its length.

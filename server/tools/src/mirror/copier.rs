@@ -31,6 +31,8 @@ const AUDIT_NS: u64 = 60 * SECOND_NS;
 const SKEW_MS: u64 = 5000;
 
 const CROWDED: &str = "the target is full, so only protected keys are kept current: raise its maxmemory";
+const WRITERS: &str =
+    "clients write to the target, and their writes will be undone: stop them, or run `larder promote`";
 
 /// Counters and problems, for display.
 #[derive(Default)]
@@ -130,6 +132,7 @@ impl Mirror {
         let resting = state.resting.keys().filter_map(|key| Some((state.backlog.since(key)?, key)));
         let slowest = resting.chain(state.lane.keys()).min();
         let crowded = state.crowded_at.map(|_| CROWDED.to_owned());
+        let writers = state.health.has_writers.then(|| WRITERS.to_owned());
         // A target that does not answer may have lost its keys, even if the source is idle.
         let confirmed_ns = Some(state.renewed_ns).filter(|ns| ns + 2 * TROUBLE_NS < self.now_ns());
         Report {
@@ -145,7 +148,7 @@ impl Mirror {
             first_refused: key.or_else(|| state.refused_definitions.first().cloned()),
             refused_definitions: state.refused_definitions.clone(),
             trouble: state.feed_trouble.clone().or_else(|| Some(state.copy_trouble.as_ref()?.0.clone())),
-            drift: crowded.or_else(|| state.drift.clone()),
+            drift: crowded.or(writers).or_else(|| state.drift.clone()),
             slowest: slowest.filter(|it| self.now_ns().saturating_sub(it.0) > SECOND_NS).map(|it| it.1.clone()),
         }
     }
@@ -329,10 +332,12 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
     fn contact(&self) -> Contact {
         let (now_ns, state) = (self.mirror.now_ns(), self.mirror.state.lock());
         let (silence_ns, synced_ns) = (state.silence_ns(now_ns), state.backlog.synced_ns());
+        let has_refused = !state.refused.is_empty() || !state.refused_definitions.is_empty();
         Contact {
             silence: Duration::from_nanos(silence_ns),
             absence: Duration::from_nanos(silence_ns.max(state.absence_ns)),
             lag: (synced_ns != UNKNOWN).then(|| Duration::from_nanos(now_ns.saturating_sub(synced_ns))),
+            is_incomplete: state.crowded_at.is_some() || state.drift.is_some() || has_refused,
         }
     }
 

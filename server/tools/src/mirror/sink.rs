@@ -48,7 +48,7 @@ pub trait Sink: Store {
 }
 
 /// A source that is silent for this long may have lost its clients to the target.
-pub const ABSENCE_MIN: Duration = Duration::from_secs(2);
+pub const ABSENCE_MIN: Duration = Duration::from_secs(1);
 
 /// How a mirror has been in touch with its source.
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,13 +58,17 @@ pub struct Contact {
     /// The longest such time since the lease was last renewed.
     pub absence: Duration,
     pub lag: Option<Duration>,
+    /// Whether the target lacks keys whatever the lag, as for want of memory.
+    pub is_incomplete: bool,
 }
 
-/// What a target says about its memory.
+/// What a target's counters say.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Health {
     /// How many keys it has evicted since it was claimed.
     pub evicted: u64,
     /// The sum of its servers' limits.
     pub maxmemory: u64,
+    /// Whether clients have written there lately.
+    pub has_writers: bool,
 }

@@ -71,6 +71,11 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
             return follow::run(remote, matches, origin, target, &evictions, &progress).await;
         }
         Some((origin, scope)) => {
+            if scope.database.is_some()
+                && let Ok(source) = &mut Endpoint::connect(origin.clone()).await
+            {
+                url::warn_of_other_databases(source, &scope).await;
+            }
             let copying = from_servers(remote, &origin, &scope, &mut target, &progress);
             Signals::new()?.interrupt(copying, INTERRUPTED).await
         }

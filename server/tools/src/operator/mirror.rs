@@ -49,7 +49,8 @@ pub(super) async fn claim_of(source: &mut Endpoint, scope: Scope, matches: &ArgM
     let [replace, accept_loss] = ["replace", "accept-loss"].map(|flag| matches.get_flag(flag));
     let uptime = source.instance().field::<u64>("uptime_in_seconds");
     let source_started_ms = uptime.map(|seconds| clock::unix_ms().saturating_sub(1000 * (seconds + 1)));
-    Ok(Claim { source: source.pin().await?, source_started_ms, scope, replace, accept_loss })
+    let is_protected_only = source.view.omits_unprotected;
+    Ok(Claim { source: source.pin().await?, source_started_ms, scope, is_protected_only, replace, accept_loss })
 }
 
 /// `larder export URL`.

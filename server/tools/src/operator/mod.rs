@@ -23,7 +23,7 @@ mod screen;
 mod signals;
 mod standby;
 mod tls;
-mod url;
+pub mod url;
 
 use crate::endpoint::server::Server;
 use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};

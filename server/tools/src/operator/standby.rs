@@ -8,7 +8,7 @@ use crate::endpoint::origin::Origin;
 use crate::endpoint::{Endpoint, wire};
 use crate::mirror::target::Marker;
 use crate::mirror::target::promotion::promote;
-use crate::{Outcome, failed, say};
+use crate::{Outcome, failed, say, with_notice};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_engine::node::plan::time;
@@ -28,12 +28,20 @@ pub(super) struct Standby {
     /// `None` before the first scan has ended, and for a mirror of version 0.4.
     lag_ms: Option<u64>,
     is_mirror_running: bool,
+    /// Which keys it lacks whatever the lag.
+    lacks: Option<&'static str>,
 }
 
 impl Standby {
     fn of(marker: &Marker) -> Self {
         let lag_ms = marker.synced_ms.map(|at_ms| clock::unix_ms().saturating_sub(at_ms));
-        Self { source: marker.source.clone(), lag_ms, is_mirror_running: marker.age() < SILENT_AFTER }
+        let lacks = match marker.scope() {
+            _ if marker.is_incomplete => Some("keys that it could not hold, or that have changed there"),
+            _ if marker.is_protected_only => Some("keys that are not protected"),
+            scope if scope.database.is_some() || !scope.prefix.is_empty() => Some("other databases or prefixes"),
+            _ => None,
+        };
+        Self { source: marker.source.clone(), lag_ms, lacks, is_mirror_running: marker.age() < SILENT_AFTER }
     }
 
     /// `None` also if the user may not read all keys.
@@ -48,8 +56,9 @@ impl Standby {
     }
 
     fn currency(&self) -> String {
+        let except = self.lacks.map_or(String::new(), |keys| format!(", except for {keys}"));
         match self.lag_ms {
-            Some(ms) => format!("It has the writes of the source until {} ago", time(ms.div_ceil(1000))),
+            Some(ms) => format!("It has the writes of the source until {} ago{except}", time(ms.div_ceil(1000))),
             None => "It may lack any write of the source".to_owned(),
         }
     }
@@ -72,12 +81,13 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         }
     };
     let target = &mut Endpoint::connect(origin).await?;
-    let Some(marker) = promote(target).await? else {
+    let notice = format!("waiting for {target}: if its writes are paused, send it CLIENT UNPAUSE");
+    let Some(marker) = with_notice(promote(target), notice).await? else {
         return Err(failed(format!("{target} is no mirror's target, or was promoted already")));
     };
     let standby = Standby::of(&marker);
     match remote.json {
-        true => say(json!({ "promoted": target.to_string(), "lag_ms": standby.lag_ms })),
+        true => say(json!({ "promoted": target.to_string(), "lag_ms": standby.lag_ms, "lacks": standby.lacks })),
         false => say(format_args!(
             "{target} is the primary now, and no mirror writes to it. {}. Keep clients away from the former source",
             standby.currency()

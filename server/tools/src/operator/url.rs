@@ -5,9 +5,10 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::model::Scope;
 use crate::endpoint::origin::Origin;
 use crate::endpoint::server::Server;
-use crate::{ExitError, Outcome, misconfigured};
-use clap::ArgMatches;
+use crate::{ExitError, Failure, Outcome, misconfigured, report_warning};
+use clap::{ArgMatches, Command};
 use larder_client::Url;
+use std::ffi::OsString;
 
 /// The server of a URL. No error repeats the URL, which may have a password.
 pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, ExitError> {
@@ -39,10 +40,35 @@ pub(super) async fn check_database(source: &mut Endpoint, only: u16, remedy: &st
         None => Ok(()),
         Some(other) => Err(misconfigured(format!(
             "the URL selects database {only}, but database {} has keys, and keys keep their database. \
-             Leave /{only} out to copy all{remedy}",
+             Leave /{only} out for all of them{remedy}",
             other.number
         ))),
     }
+}
+
+/// Says if the URL's database leaves out keys of the `source`.
+pub(super) async fn warn_of_other_databases(source: &mut Endpoint, scope: &Scope) {
+    if let Some(only) = scope.database
+        && let Err(ExitError { failure: Failure::Misconfigured, reason }) = check_database(source, only, "").await
+    {
+        report_warning(reason);
+    }
+}
+
+/// Parses a command line, or exits with a usage error that shows no URL's password.
+pub fn parse_or_exit(mut program: Command, line: Vec<OsString>) -> ArgMatches {
+    program.try_get_matches_from_mut(&line).unwrap_or_else(|error| {
+        let shown = line.iter().map(|word| match word.to_string_lossy().split_once("://") {
+            Some((scheme, rest)) => {
+                let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
+                // The `?` may be part of a password.
+                let host = if query.contains('@') { "..." } else { place.rsplit('@').next().unwrap_or_default() };
+                format!("{scheme}://{host}").into()
+            }
+            None => word.clone(),
+        });
+        program.try_get_matches_from(shown).err().unwrap_or(error).exit()
+    })
 }
 
 /// A path for messages. It may be a mistyped URL, with a password before its host.

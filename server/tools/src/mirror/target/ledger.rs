@@ -1,7 +1,7 @@
 //! Tells a mirror's own writes at its target from those of clients.
 //!
 //! The marker has the calls of write commands that each server should show. Every transaction of the mirror adds its
-//! own. While the source answers, others are added, too: its clients are then still there.
+//! own. While the source answers, others are added, too, and the marker notes their time.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -76,6 +76,11 @@ impl Ledger {
             .iter()
             .map(|(process, calls)| (process.clone(), *calls as i64 - expected(process) as i64))
             .collect()
+    }
+
+    /// Whether there are foreign writes even if a process without an entry has made calls for the mirror.
+    pub fn proves_foreign_writes(&self, reading: &Reading) -> bool {
+        self.judge(reading) == Evidence::ForeignWrites && reading.calls.keys().all(|it| self.0.contains_key(it))
     }
 
     /// The sum decides, since Larder counts the calls of a script at the node that runs it.

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// For how long a mirror may be away, and resume although its target has lost its counters.
 const UNPROVEN_AGE_MAX: Duration = Duration::from_secs(60);
+/// Clients that have written this long before the source went away may have been the first to notice.
+const RECENT_MS: u64 = 60_000;
 
 /// What a mirror asks of its target.
 #[derive(Debug, Clone)]
@@ -17,6 +19,7 @@ pub struct Claim {
     /// When the source has started, if it says.
     pub source_started_ms: Option<u64>,
     pub scope: Scope,
+    pub is_protected_only: bool,
     pub replace: bool,
     pub accept_loss: bool,
 }
@@ -42,11 +45,27 @@ pub struct Marker {
     /// When the lease was last renewed, and the time before which the target has all writes of the source.
     pub renewed_ms: u64,
     pub synced_ms: Option<u64>,
+    /// Whether it lacks some keys all the same, and whether it was given only the protected ones.
+    pub is_incomplete: bool,
+    pub is_protected_only: bool,
+    /// When clients have last written while the source answered.
+    pub written_ms: Option<u64>,
 }
 
 impl Marker {
     pub fn scope(&self) -> Scope {
         Scope { database: self.database, prefix: self.prefix.clone().into() }
+    }
+
+    /// Whether clients have written shortly before its last renewal.
+    pub(super) fn has_recent_writes(&self) -> bool {
+        self.written_ms.is_some_and(|at_ms| self.renewed_ms < at_ms.saturating_add(RECENT_MS))
+    }
+
+    /// Why clients may have moved here, if the source or the mirror was away.
+    pub(super) fn objection(&self, reading: &Reading, is_absence_long: bool) -> Option<Objection> {
+        let recent = self.has_recent_writes().then_some(Objection::Writes);
+        recent.or_else(|| self.writes.judge(reading).objection(self.is_shared, is_absence_long))
     }
 
     /// For how long no mirror has renewed it, by this machine's clock.
@@ -59,7 +78,7 @@ impl Marker {
 pub(super) fn in_use(target: &Endpoint, objection: Objection) -> Error {
     let verb = if objection == Objection::Writes { "have" } else { "may have" };
     Error::Fatal(format!(
-        "{target} is left as it is: clients {verb} written there while the source or the mirror was away. To keep it \
+        "{target} is left as it is: clients {verb} written there, and the source or the mirror was away. To keep it \
          as the primary, run `larder promote` with its URL. To overwrite it, start again with --replace"
     ))
 }
@@ -72,7 +91,7 @@ impl Claim {
         let could_have_proof = !found.is_shared && !found.writes.is_empty();
         let is_long =
             has_restarted && found.age() >= LONG_ABSENCE || could_have_proof && found.age() >= UNPROVEN_AGE_MAX;
-        found.writes.judge(reading).objection(found.is_shared, is_long).or(found.is_in_use.then_some(Objection::Doubt))
+        found.objection(reading, is_long).or(found.is_in_use.then_some(Objection::Doubt))
     }
 
     /// The marker that replaces `found`, without a holder. Only reads. `reading` has the target's counters.
@@ -130,6 +149,7 @@ impl Claim {
             prefix,
             foreign_libraries,
             is_shared,
+            is_protected_only: self.is_protected_only,
             writes: Ledger::new(reading),
             ..Marker::default()
         })

@@ -32,11 +32,17 @@ use std::time::{Duration, Instant};
 pub use marker::{Claim, Marker};
 
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(20);
-const NOTICE_DELAY: Duration = Duration::from_secs(4);
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(3);
 const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 /// Half of what Larder permits a transaction at the least.
 const BATCH_BYTES_MAX: usize = 16 << 20;
+
+/// By how much the counters have exceeded the ledger. It enters the ledger if the source answers afterwards.
+struct Excess {
+    calls: Vec<(String, i64)>,
+    is_foreign: bool,
+    read_at: Instant,
+}
 
 pub struct MirrorTarget {
     reader: Endpoint,
@@ -48,8 +54,7 @@ pub struct MirrorTarget {
     /// Whether keys may have been lost, and the caller does not know yet.
     owes_reset: bool,
     counters: Counters,
-    /// The writes that were not this mirror's as of an instant. They enter the ledger if the source answers after it.
-    foreign: Option<(Vec<(String, i64)>, Instant)>,
+    excess: Option<Excess>,
     /// Since when the source is back, while the counters prove nothing.
     doubted: Option<Instant>,
     /// The rest of the large value that is being written.
@@ -70,7 +75,7 @@ impl MirrorTarget {
             generation: None,
             owes_reset: false,
             counters: Counters::default(),
-            foreign: None,
+            excess: None,
             doubted: None,
             parts: None,
             copied_indexes: Indexes::default(),
@@ -90,17 +95,18 @@ impl MirrorTarget {
     pub async fn claim(endpoint: Endpoint, claim: Claim) -> Result<Self> {
         let mut target = Self::new(endpoint, claim)?;
         let notice = format!("waiting for {}: it has an earlier mirror's lease, is paused, or is busy", target.reader);
-        let (begun, mut notifier) = (Instant::now(), tokio::task::JoinSet::new());
-        notifier.spawn(async move {
-            tokio::time::sleep(NOTICE_DELAY).await;
-            crate::report_warning(notice);
-        });
-        loop {
-            match target.hold().await {
-                Err(Error::Transient(_)) if begun.elapsed() < CLAIM_TIMEOUT => tokio::time::sleep(CLAIM_PAUSE).await,
-                held => return held.map(|()| target),
+        let begun = Instant::now();
+        let holding = async {
+            loop {
+                match target.hold().await {
+                    Err(Error::Transient(_)) if begun.elapsed() < CLAIM_TIMEOUT => {
+                        tokio::time::sleep(CLAIM_PAUSE).await
+                    }
+                    held => return held,
+                }
             }
-        }
+        };
+        crate::with_notice(holding, notice).await.map(|()| target)
     }
 
     /// Ends the lease. Without the marker, the target belongs to its clients. May be repeated after an error.
@@ -143,7 +149,7 @@ impl MirrorTarget {
             // It may be connected to the server that has just failed.
             self.reader.close();
             self.counters.forget_queries();
-            (self.foreign, self.parts) = (None, None);
+            (self.excess, self.parts) = (None, None);
             self.owes_reset |= has_changed || found.is_none();
         }
         self.inspect().await?;
@@ -180,19 +186,24 @@ impl MirrorTarget {
     async fn judge_writes(&mut self, source: Contact) -> Result<Option<Objection>> {
         let was_away = source.absence >= ABSENCE_MIN;
         let marker = &mut self.fence.marker;
-        let is_confirmed = |(_, read): &mut (_, Instant)| !was_away && read.elapsed() > source.silence;
-        if let Some((excess, _)) = self.foreign.take_if(is_confirmed) {
-            excess.into_iter().for_each(|(process, calls)| marker.writes.add(process, calls));
+        let is_confirmed = |excess: &mut Excess| !was_away && excess.read_at.elapsed() > source.silence;
+        if let Some(Excess { calls, is_foreign, .. }) = self.excess.take_if(is_confirmed) {
+            marker.written_ms = is_foreign.then(clock::unix_ms).or(marker.written_ms);
+            calls.into_iter().for_each(|(process, calls)| marker.writes.add(process, calls));
             marker.writes.retain(|process| self.counters.is_present(process));
         }
         let waits = std::mem::take(&mut self.fence.has_run_script) || was_away;
         // Through the connection that writes, so that its node is not asked in the background.
         let reading = self.counters.read(&mut self.fence.endpoint, waits).await?;
         if !was_away {
-            self.foreign.get_or_insert_with(|| (marker.writes.excess(&reading), Instant::now()));
+            self.excess.get_or_insert_with(|| Excess {
+                calls: marker.writes.excess(&reading),
+                is_foreign: !marker.is_shared && marker.writes.proves_foreign_writes(&reading),
+                read_at: Instant::now(),
+            });
             return Ok(None);
         }
-        Ok(marker.writes.judge(&reading).objection(marker.is_shared, source.absence >= LONG_ABSENCE))
+        Ok(marker.objection(&reading, source.absence >= LONG_ABSENCE))
     }
 
     /// Fails unless the marker has vanished together with the keys, rather than by a promotion.
@@ -322,15 +333,20 @@ impl Sink for MirrorTarget {
         if let Some(objection) = objection
             && (objection == Objection::Writes || self.doubted.is_some_and(|since| since.elapsed() > DOUBT_TIMEOUT))
         {
+            // A promotion is a foreign write, too.
+            if self.fence.ask(vec![command!["EXISTS", MARKER_KEY]]).await?.as_i64() == Some(0) {
+                self.check_emptied(false).await?;
+            }
             return Err(in_use(&self.reader, objection));
         }
         // The counters may have come through a new session.
         self.hold().await?;
         self.fence.marker.synced_ms = source.lag.map(|lag| clock::unix_ms().saturating_sub(lag.as_millis() as u64));
+        self.fence.marker.is_incomplete = source.is_incomplete;
         self.fence.renew().await?;
         match objection {
             Some(_) => Err(Error::Transient(format!("{} does not show that no client has written there", self.reader))),
-            None => Ok(self.counters.health()),
+            None => Ok(Health { has_writers: self.fence.marker.has_recent_writes(), ..self.counters.health() }),
         }
     }
 }

@@ -7,7 +7,7 @@ mod recheck;
 mod report;
 pub(super) mod sampling;
 
-use super::url::{origin_of, scope_of};
+use super::url::{origin_of, scope_of, warn_of_other_databases};
 use super::{Progress, Remote};
 use crate::endpoint::Endpoint;
 use crate::endpoint::model::{Result, Scope, Store, Tolerance};
@@ -38,6 +38,9 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         return Err(failed(format!("{target} is no Larder node")));
     }
     let source = &mut Endpoint::connect(origin).await?;
+    if !matches.contains_id("database") {
+        warn_of_other_databases(source, scope).await;
+    }
     if source.is_larder()
         && let (Ok(one), Ok(other)) = (source.another().pin().await, target.another().pin().await)
         && one.id == other.id

@@ -121,7 +121,7 @@ impl Report {
             say(format_args!("{} received no read that can be compared", self.source));
         }
         if self.omitted > 0 {
-            say(format_args!("keys that a mirror omits, such as those with tags: {}", self.omitted));
+            say(format_args!("keys that a mirror omits, for their tags or by --protected-only: {}", self.omitted));
         }
         if self.ttls_on_hold {
             say("TTLs are on hold until an import finishes");
