@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(advertised.client, HostPort { host: "127.0.0.1".into(), port });
         let taken = self::settings(&[("port", &port.to_string())]);
         let error = bind(&taken).err().unwrap();
-        assert!(error.reason.contains(&format!("cannot listen on 127.0.0.reason:{port} (port)")), "{}", error.reason);
+        assert!(error.reason.contains(&format!("cannot listen on 127.0.0.1:{port} (port)")), "{}", error.reason);
     }
 
     /// `localhost` may resolve to either of the two.
