@@ -1,6 +1,7 @@
 //! Values that a mirror reads in slices, and lists and streams of which it sends only the changes.
 
 use super::*;
+use larder_base::random::SplitMix;
 
 /// Sends `COMMAND` with 25,000 elements of 50 bytes that do not compress, in place of each `#`.
 fn fill(address: SocketAddr, command: &str, element: &str) {
@@ -60,6 +61,52 @@ fn long_queues_cost_by_their_changes_and_are_copied_whole_after_a_doubt() {
     assert_each_arrives(&["LPOP list"], source, target);
     run(target, "RPOP list; XTRIM stream MAXLEN 5");
     assert_each_arrives(&["RPUSH list z; XADD stream * f z", "LSET list 24000 middle"], source, target);
+    assert_ends(mirror.finish(), 0, "caught_up");
+}
+
+/// `#` is the number of the change, and `@` that of a recent one.
+const RANDOM_CHANGES: &[&str] = &[
+    "LPUSH list # same",
+    "RPUSH list same #",
+    "LPOP list 3",
+    "RPOP list",
+    "LMOVE list list RIGHT LEFT",
+    "LSET list -1 #",
+    "LTRIM list 2 -2",
+    "LINSERT list BEFORE @ #",
+    "LREM list -1 same",
+    "PEXPIREAT list 9000000#000",
+    "PERSIST list",
+    "XADD stream 9000000000000-# f #; XREADGROUP GROUP g c@ COUNT 2 STREAMS stream >",
+    "XADD stream MAXLEN 24990 9000000000000-# f #",
+    "XDEL stream 9000000000000-@",
+    "XACK stream g 9000000000000-@",
+    "XCLAIM stream g other 0 9000000000000-@",
+    "XGROUP DELCONSUMER stream g c@",
+    "XREADGROUP GROUP early first COUNT 3 STREAMS stream >",
+    "XAUTOCLAIM stream early second 0 0 COUNT 2",
+    "XGROUP SETID stream early 0",
+];
+
+#[test]
+fn random_changes_of_long_queues_arrive_although_connections_are_lost() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let cluster = Cluster::start(1, &[]);
+    let (source, target) = (cluster[0].address(), redis.address());
+    fill(source, "RPUSH list", "#");
+    fill(source, "XADD stream *", "f #");
+    run(source, "XGROUP CREATE stream early 0; XGROUP CREATE stream g $");
+    let (mirror, mut rng) = (Mirror::start(source, target, &[]), SplitMix::new(1));
+    for number in 100..900 {
+        let change = RANDOM_CHANGES[rng.below(RANDOM_CHANGES.len())].replace('#', &number.to_string());
+        run(source, &change.replace('@', &(number - rng.below(20)).to_string()));
+        if rng.below(150) == 0 {
+            run([source, target][rng.below(2)], "CLIENT KILL TYPE normal");
+        }
+        if rng.below(25) == 0 {
+            wait_equal(&format!("change {number}"), source, target);
+        }
+    }
     assert_ends(mirror.finish(), 0, "caught_up");
 }
 
