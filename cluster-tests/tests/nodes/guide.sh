@@ -38,6 +38,16 @@ serve() {
     done
 }
 
+# Starts an import or a mirror, and waits until it is in step.
+follow() {
+    : >follow.log
+    command larder "$@" >follow.log 2>&1 &
+    until grep -q 'in step' follow.log; do
+        kill -0 $! || return 1
+        sleep 0.1
+    done
+}
+
 larder() {
     case "$*" in
     serve*)
@@ -47,14 +57,17 @@ larder() {
         ;;
     *--follow*)
         [ "$1" != import ] || command redis-cli FLUSHALL >/dev/null
-        : >follow.log
-        command larder "$@" >follow.log 2>&1 &
-        until grep -q 'in step' follow.log; do
-            kill -0 $! || return 1
-            sleep 0.1
-        done
+        followed=("$@")
+        follow "$@"
         kill -INT $!
         wait $!
+        return
+        ;;
+    promote*)
+        # It takes the target from a mirror that still runs, which then fails.
+        follow "${followed[@]}"
+        command larder "$@" || return
+        ! wait $!
         return
         ;;
     compare*--reads*)
