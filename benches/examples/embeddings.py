@@ -3,7 +3,7 @@
 The texts are definitions from WordNet 3.0, Copyright 2006 by Princeton University (Debian: wordnet-base).
 The model is all-MiniLM-L6-v2. An interrupted run continues where it stopped.
 
-    pip install huggingface_hub numpy onnxruntime tokenizers
+    pip install -r requirements.txt
 """
 
 # mypy: disable-error-code="import-not-found"

@@ -1,5 +1,5 @@
 """Moves a running application from a Redis with Sentinel to Larder, back, and there again. Then Larder fails, and the
-application returns in an emergency. Needs `pip install redis rq`.
+application returns in an emergency. Needs `pip install -r requirements.txt`.
 
 The application has RQ workers, a producer and a cache. None of them is stopped or told of a switch: they only
 reconnect. Every job and every acknowledged write is checked. The steps are those of docs/migrating/from-redis.md.

@@ -1,4 +1,4 @@
-"""Measures a mirror from Larder to Redis. Needs Linux, redis-benchmark, and `pip install redis`.
+"""Measures a mirror from Larder to Redis. Needs Linux, redis-benchmark, and `pip install -r requirements.txt`.
 
 lag       the time from a write's acknowledgement until it can be read at the target, at a fixed rate of writes
 failover  the same while a leader is killed, and the scans that this causes

@@ -1,4 +1,4 @@
-"""Mirrors one cluster to several targets at once, under faults. Needs `pip install redis`.
+"""Mirrors one cluster to several targets at once, under faults. Needs `pip install -r requirements.txt`.
 
 The targets are --redis, a Redis Cluster of it, each --also, and Larder. Keys of all types change while leaders are
 killed, mirrors restart, a node joins and partitions split. Counters must never go back at a target. After each fault

@@ -1,4 +1,4 @@
-"""Runs an RQ queue and a Django cache on one URL, on Larder and on Redis. Needs `pip install django redis rq`.
+"""Runs an RQ queue and a Django cache on one URL, on Larder and on Redis. Needs `pip install -r requirements.txt`.
 
 Jobs are queued, the cache is written three times over, and then a worker runs what is left of the jobs. Larder has
 three nodes, and the queue's leader is killed halfway. Redis is a single server, and is not killed.

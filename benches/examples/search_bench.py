@@ -5,7 +5,7 @@ latency      the latency of GET, alone and beside a client that searches without
 restart      the time until a search succeeds after a restart (vectors are repeated to reach --count)
 vector-sets  the same queries for the vector sets of Redis 8
 
-Needs Linux and `pip install faiss-cpu numpy redis`.
+Needs Linux and `pip install -r requirements.txt`.
 """
 
 # mypy: disable-error-code="import-not-found"

@@ -1,7 +1,7 @@
 """Runs RedisVL's semantic cache and a LangGraph agent on three nodes, adds two nodes, and kills one.
 
 Every answer is compared with a brute-force search of what the script has stored. The embeddings are synthetic: texts
-on one topic are close. Needs `pip install redisvl langgraph langgraph-checkpoint-redis`.
+on one topic are close. Needs `pip install -r requirements.txt`.
 """
 
 # mypy: disable-error-code="import-not-found"

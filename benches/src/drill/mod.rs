@@ -170,6 +170,9 @@ impl<'a> Drill<'a> {
         if chosen.is_empty() {
             chosen.extend(Trouble::value_variants().iter().filter(|it| !it.needs_network() || self.network.is_some()));
         }
+        if matches!(self.connect(0)?.words("FT._LIST")?, Value::Error(_)) {
+            chosen.retain(|trouble| *trouble != Trouble::HeavySearch);
+        }
         for trouble in chosen {
             let line = self.measure(trouble, keys)?;
             eprintln!("{line}");

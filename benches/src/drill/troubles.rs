@@ -5,7 +5,7 @@ use super::{Drill, MIB};
 use crate::load::pipelined;
 use crate::operate::clients::{Clients, JOB_BYTES, QUEUE, Workload};
 use clap::ValueEnum;
-use cluster_harness::process::Network;
+use cluster_harness::process::{Network, Value};
 use rustix::process::Signal;
 use std::io::Write;
 use std::net::TcpStream;
@@ -44,6 +44,7 @@ pub enum Trouble {
     LeaderLongScript,
     LeaderOverload,
     LeaderReconnects,
+    HeavySearch,
 }
 
 impl Trouble {
@@ -59,7 +60,9 @@ impl Trouble {
     pub(super) fn settled_seconds(self) -> Option<Range<usize>> {
         match self {
             Self::None => Some(1..6),
-            Self::CpuQuota | Self::LeaderCpuQuota | Self::PacketLoss | Self::LeaderPacketLoss => Some(SLOW_SECONDS),
+            Self::CpuQuota | Self::LeaderCpuQuota | Self::PacketLoss | Self::LeaderPacketLoss | Self::HeavySearch => {
+                Some(SLOW_SECONDS)
+            }
             Self::LeaderOverload | Self::LeaderReconnects => Some(AFTER_SURGE_SECONDS),
             _ => None,
         }
@@ -117,6 +120,7 @@ impl Drill<'_> {
                 }
                 thread::sleep(Duration::from_secs(AFTER_SURGE_SECONDS.end as u64) - SURGE);
             }
+            Trouble::HeavySearch => self.search_heavily(number)?,
             Trouble::HangingDisk => self.servers.hang_checkpoint(number, long)?,
             Trouble::StuckSubscribers => self.publish_unread(number, long)?,
             Trouble::SlowReaders | Trouble::LongReplies => {
@@ -147,6 +151,30 @@ impl Drill<'_> {
             (0..20).try_for_each(|_| reader.read().map(drop))?;
         }
         Ok(())
+    }
+
+    /// Stores a catalogue in a sixteenth of the memory. One client then sorts, groups and searches all of it without
+    /// pause, and leaves a cursor open.
+    fn search_heavily(&self, number: usize) -> io::Result<()> {
+        const PRODUCT_BYTES: u64 = 400;
+        let (mut client, begun) = (self.connect(number)?, Instant::now());
+        pipelined(&mut client, self.options.mib * MIB / 16 / PRODUCT_BYTES, |client, product| {
+            let about = String::from_iter((1..=40).map(|place| format!("w{} ", product * place % 5000)));
+            let (key, brand) = (format!("product:{product}"), format!("b{}", product % 300));
+            client.queue(&[b"HSET", key.as_bytes(), b"brand", brand.as_bytes(), b"about", about.as_bytes()]);
+        })?;
+        let mut send = |command: &str| match client.words(command)? {
+            Value::Error(error) => Err(io::Error::other(format!("{command}: {error}"))),
+            _ => Ok(()),
+        };
+        send("FT.CREATE catalogue PREFIX 1 product: SCHEMA brand TAG about TEXT")?;
+        send("FT.AGGREGATE catalogue * LOAD * WITHCURSOR")?;
+        while begun.elapsed().as_secs() < SLOW_SECONDS.end as u64 {
+            send("FT.AGGREGATE catalogue * GROUPBY 1 @brand REDUCE COUNT 0")?;
+            send("FT.SEARCH catalogue * SORTBY about")?;
+            send("FT.SEARCH catalogue w1|w2|w300")?;
+        }
+        send("FT.DROPINDEX catalogue DD")
     }
 
     /// Runs a script that is usually quick, and once takes half a second.

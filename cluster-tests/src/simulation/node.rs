@@ -98,6 +98,8 @@ pub struct NodeSettings {
 
 /// Less than most replies, and more than the shortest.
 const SCALED_ROOM_BYTES: usize = 12;
+/// About two rows.
+const SEARCH_SLICE_COST: u64 = 2000;
 
 impl NodeSettings {
     fn compression(self, me: ReplicaId) -> CompressionMode {
@@ -230,6 +232,8 @@ impl Node {
             spawn(Arc::clone(&maintenance).run_compression());
         }
         let port: Arc<dyn NodePort> = Arc::new(port::of(Arc::clone(&member), Arc::clone(&stats)));
+        // The documents are few, so only tiny slices divide a search.
+        _ = port.clients().searches.slice_cost.set(SEARCH_SLICE_COST);
         if settings.cuts_replies {
             port.clients().replies.credit.scale_down(SCALED_ROOM_BYTES);
         }

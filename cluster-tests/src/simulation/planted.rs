@@ -143,6 +143,7 @@ pub const COMMON: &[Row] = &[
     (Bug::SearchIgnoresExpiry, &[Search, LowLoad], &[]),
     (Bug::SearchPassesLocks, &[Search, Sharded, LowLoad], &[]),
     (Bug::SearchIgnoresMigration, &[Search, Migrations, LowLoad], &[Slow]),
+    (Bug::SearchReadsLaterRows, &[Search, LowLoad], &[]),
     (Bug::SearchIsPartial, &[Search, Sharded, LowLoad], &[CutOff]),
     (Bug::PanicIsNotQuarantined, &[], &[Panic]),
     (Bug::QuarantinedRepliesAreSent, &[], &[Panic]),

@@ -112,9 +112,8 @@ fn python(interpreter: &Path, venv: &Path, packages: &[&str]) -> Result<PathBuf,
     Ok(python)
 }
 
-/// Installs the packages that are locked in the directory `manifests`.
-/// Node.js looks for modules beside the script, so the scripts are copied to the installed packages.
-fn node(directory: &Path, manifests: &Path) -> Result<PathBuf, String> {
+/// Installs the npm packages that are locked in the directory `manifests`.
+fn install_npm(directory: &Path, manifests: &Path) -> Result<(), String> {
     run(Command::new("node").arg("--version"))?;
     fs::create_dir_all(directory).map_err(|error| error.to_string())?;
     let mut wanted = Vec::new();
@@ -124,6 +123,16 @@ fn node(directory: &Path, manifests: &Path) -> Result<PathBuf, String> {
         wanted.extend(content);
     }
     let installed = directory.join("installed");
+    if fs::read(&installed).ok().as_ref() != Some(&wanted) {
+        run(Command::new("npm").args(["ci", "--no-audit", "--no-fund", "--loglevel=error"]).current_dir(directory))?;
+        fs::write(installed, wanted).map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+/// Node.js looks for modules beside the script, so the scripts are copied to the installed packages.
+fn node(directory: &Path, manifests: &Path) -> Result<PathBuf, String> {
+    install_npm(directory, manifests)?;
     let scripts = [
         "documents_node.mjs",
         "ioredis.mjs",
@@ -136,10 +145,6 @@ fn node(directory: &Path, manifests: &Path) -> Result<PathBuf, String> {
     ];
     for script in scripts {
         fs::copy(Path::new(SCRIPTS).join(script), directory.join(script)).map_err(|error| error.to_string())?;
-    }
-    if fs::read(&installed).ok().as_ref() != Some(&wanted) {
-        run(Command::new("npm").args(["ci", "--no-audit", "--no-fund", "--loglevel=error"]).current_dir(directory))?;
-        fs::write(installed, wanted).map_err(|error| error.to_string())?;
     }
     // npm links to a local package, so the scripts see its current sources.
     let link = ["install", "--no-audit", "--no-fund", "--silent", "--no-save", "--install-links=false"];

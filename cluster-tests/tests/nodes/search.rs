@@ -143,19 +143,109 @@ fn without_memory_a_build_pauses_and_searches_fail() {
     assert_eq!(pipeline(&mut client, &["CONFIG SET maxmemory 0", COUNT]), "12000");
 }
 
+fn words(number: usize) -> String {
+    Vec::from_iter((0..100).map(|place| format!("w{}", (number * 100 + place) % 50_000))).join(",")
+}
+
+fn write_texts(client: &mut Client, numbers: Range<usize>) {
+    for some in Vec::from_iter(numbers.map(|n| format!("HSET d:{n} short s{} long {}", n % 10, words(n)))).chunks(250) {
+        pipeline(client, some).parse::<u8>().expect("the last write has succeeded");
+    }
+}
+
+fn index_bytes(client: &mut Client) -> usize {
+    info(client, "search", "search_used_memory_indexes:")
+}
+
 #[test]
-fn followers_index_words_once_a_query_has_used_them() {
+fn followers_index_a_field_once_queries_use_it_regularly() {
     let cluster = Cluster::start(3, &[]);
     let mut client = connect(&cluster[0]);
-    until(&mut client, "FT.CREATE i SCHEMA t TEXT", "already exists");
-    call(&mut client, &format!("HSET d t {}", Vec::from_iter((0..2000).map(|n| format!("w{n}"))).join(",")));
+    until(
+        &mut client,
+        "FT.CREATE i SCHEMA long TEXT v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2",
+        "already exists",
+    );
+    write_texts(&mut client, 0..200);
+    // In single-partition mode, the other nodes see no query.
+    call(&mut client, "SUNION a b");
+    for node in 0..3 {
+        let mut other = connect(&cluster[node]);
+        wait_until("the node has the words", LIMIT, || {
+            (0..20).for_each(|_| assert_eq!(call(&mut client, "FT.SEARCH i w7 NOCONTENT"), "1 d:0"));
+            let bytes = index_bytes(&mut other);
+            if bytes > 1_000_000 { Ok(()) } else { Err(bytes) }
+        });
+    }
+}
+
+#[test]
+fn words_take_free_memory_only_and_a_full_cache_scans_for_them() {
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory-policy", "allkeys-lru"]);
+    let mut client = connect(&cluster[0]);
+    call(&mut client, "FT.CREATE i SCHEMA short TEXT long TEXT");
+    write_texts(&mut client, 0..4000);
+    wait_until("the words are indexed at once", LIMIT, || {
+        Some(index_bytes(&mut client)).filter(|it| *it > 20 << 20).ok_or("not yet")
+    });
+    until(&mut client, "FT.INFO i", " indexing 0 ");
+    // The keys take 4 MiB.
+    call(&mut client, "CONFIG SET maxmemory 8mb");
+    wait_until("the words give way", LIMIT, || {
+        Some(index_bytes(&mut client)).filter(|it| *it < 2 << 20).ok_or("not yet")
+    });
+    let script = "EVAL return(redis.call('ft.search','i','@long:w8','limit',0,0)) 0";
+    wait_until("the field that does not fit is given up", LIMIT, || {
+        for (command, count) in
+            [("FT.SEARCH i @long:w7 LIMIT 0 0", "8"), (script, "8"), ("FT.SEARCH i @short:s1 LIMIT 0 0", "400")]
+        {
+            assert_eq!(call(&mut client, command), count);
+        }
+        cluster[0].log().contains("word queries scan a TEXT field").then_some(()).ok_or("not yet")
+    });
+    assert_eq!((call(&mut client, "DBSIZE"), info(&mut client, "stats", "evicted_keys:")), ("4000".into(), 0));
+}
+
+#[test]
+fn a_cursor_is_a_snapshot_without_a_copy_and_outlives_a_leader() {
+    let mut cluster = Cluster::start(5, &[NO_COMPRESSION]);
+    let victim = cluster.foremost_leader();
+    let mut client = connect(&cluster[(victim + 1) % 5]);
+    until(&mut client, "FT.CREATE i SCHEMA short TAG", "already exists");
+    write_texts(&mut client, 1000..4000);
+    let mut reply = call(&mut client, "FT.AGGREGATE i * LOAD 1 long WITHCURSOR COUNT 1000");
+    let read = format!("FT.CURSOR READ i {}", reply.rsplit(' ').next().unwrap());
+    let page = |first| String::from_iter((first..first + 1000).map(|n| format!(" long {}", words(n))));
+    assert!(reply.starts_with(&format!("3000{} ", page(1000))));
+    assert!(call(&mut client, "FT.INFO i").contains(" index_total 1 "));
+
+    pipeline(
+        &mut client,
+        &Vec::from_iter(
+            (1000..3000).map(|n| if n % 2 == 0 { format!("DEL d:{n}") } else { format!("HSET d:{n} long new") }),
+        ),
+    );
+    reply = call(&mut client, &read);
+    assert!(reply.starts_with(&format!("3000{} ", page(2000))), "{reply:.200}");
+    cluster[victim].kill();
+    until(&mut client, COUNT, "2000");
+    reply = call(&mut client, &read);
+    assert!(reply == format!("3000{} 0", page(3000)), "{reply:.200}");
+}
+
+#[test]
+fn an_altered_index_has_its_new_field_at_every_node_and_after_a_restart() {
+    let mut cluster = Cluster::start(3, &["--appendonly", "yes"]);
+    let mut client = connect(&cluster[0]);
+    until(&mut client, "FT.CREATE old SCHEMA long TEXT", "already exists");
+    write_texts(&mut client, 0..2000);
+    assert_eq!(pipeline(&mut client, &["FT.ALIASUPDATE i old", "FT.ALTER i SCHEMA ADD short TAG"]), "OK");
+    cluster[1].kill();
+    cluster[1].start_again();
     for node in 0..3 {
         let mut client = connect(&cluster[node]);
-        wait_until("the node has the words", LIMIT, || {
-            assert_eq!(call(&mut client, "FT.SEARCH i w7 NOCONTENT"), "1 d");
-            let bytes = info(&mut client, "search", "search_used_memory_indexes:");
-            if bytes > 100_000 { Ok(()) } else { Err(bytes) }
-        });
+        assert!(call(&mut client, "FT.INFO i").contains(" num_docs 2000 "));
+        assert_eq!(call(&mut client, "FT.TAGVALS i short"), "s0 s1 s2 s3 s4 s5 s6 s7 s8 s9");
     }
 }
 

@@ -29,6 +29,7 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("proto-max-bulk-len", "1048576", &["SETRANGE k 1048576 x"], "exceeds maximum allowed size"),
     ("client-output-buffer-limit", "normal 0 0 0 slave 268435456 67108864 60 pubsub 1048576 0 0", &[], ""),
     ("tracking-table-max-keys", "77", &[], ""),
+    ("search-error-texts", "redis-stack", &["FT.SEARCH missing *"], "missing: no such index"),
     ("acllog-max-len", "7", &[], ""),
     ("acl-pubsub-default", "allchannels", &["ACL DELUSER u", "ACL SETUSER u", "ACL GETUSER u"], "&*"),
     ("sentinel-master-names", "shop jobs", &[], ""),

@@ -21,6 +21,7 @@ pub mod per_core;
 pub mod planted;
 pub mod random;
 pub mod search_catalog;
+pub mod search_memory;
 pub mod shards;
 pub mod shared_map;
 pub mod text;

@@ -315,6 +315,8 @@ bugs! {
     SearchIgnoresMigration: "search-ignores-migration",
     /// A search leaves out a partition that does not answer.
     SearchIsPartial: "search-is-partial",
+    /// A search that reads a partition in slices takes the rows as they are by then.
+    SearchReadsLaterRows: "search-reads-later-rows",
     /// A slow or cordoned node keeps its leaderships.
     AvoidedNodeLeads: "avoided-node-leads",
     /// A slow or cordoned follower goes on renewing its read lease.

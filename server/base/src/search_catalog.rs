@@ -1,5 +1,6 @@
 //! The definitions of a cluster's search indexes, as the metadata group keeps them.
 
+use crate::feature_level::FeatureLevel;
 use crate::ids::DatabaseNo;
 use crate::text::Text;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ const ARGUMENT_BYTES: usize = 4;
 /// How many of the latest changes are recognized when their proposer retries them.
 const REMEMBERED_REQUESTS: usize = 256;
 
-/// The definition of one index. It never changes.
+/// The definition of one index. It never changes: FT.ALTER replaces it by one with another id.
 #[derive(Debug)]
 pub struct IndexRecord {
     /// Never reused, not even by an index of the same name.
@@ -94,12 +95,31 @@ pub enum CatalogChange {
     },
     /// Takes over the catalog of another cluster's checkpoint, unless this one was ever changed.
     Adopt(Catalog),
-    /// Has all replicas index the TEXT fields of an index, since a query has used them.
+    /// Has all replicas index all TEXT fields of an index. Only version 0.4 proposes this.
     IndexWords {
         id: u64,
     },
+    /// Has all replicas index a TEXT field, since queries use it regularly.
+    IndexField {
+        id: u64,
+        field: usize,
+    },
+    /// Replaces an index by one whose definition ends with these further arguments.
+    Alter {
+        id: u64,
+        arguments: Vec<Text>,
+    },
     /// Changes nothing. It succeeds once the proposer has all earlier changes.
     Barrier,
+}
+
+impl CatalogChange {
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Self::IndexField { .. } | Self::Alter { .. } => FeatureLevel::SEARCH_FIELDS,
+            _ => FeatureLevel::SEARCH,
+        }
+    }
 }
 
 /// Why a change was refused. Client libraries match the texts.
@@ -145,8 +165,10 @@ struct Contents {
     indexes: BTreeMap<u64, Arc<IndexRecord>>,
     /// Sorted by database and text.
     names: Vec<Name>,
-    /// The indexes whose TEXT fields are in use.
+    /// The indexes of which all replicas index all TEXT fields.
     with_words: BTreeSet<u64>,
+    /// Single such fields: the id of the index, and the position in its schema.
+    text_fields: BTreeSet<(u64, usize)>,
     /// The ids of the latest requests that took effect.
     requests: VecDeque<u64>,
 }
@@ -184,9 +206,9 @@ impl Catalog {
         self.0.indexes.get(&id)
     }
 
-    /// Whether all replicas index the TEXT fields of an index.
-    pub fn indexes_words(&self, id: u64) -> bool {
-        self.0.with_words.contains(&id)
+    /// Whether all replicas index a TEXT field.
+    pub fn indexes_words(&self, id: u64, field: usize) -> bool {
+        self.0.with_words.contains(&id) || self.0.text_fields.contains(&(id, field))
     }
 
     /// The aliases of an index, in order.
@@ -198,7 +220,8 @@ impl Catalog {
     /// of the index which it creates. A refused change leaves the catalog as it was.
     pub fn apply(&mut self, request: u64, change: CatalogChange) -> Result<(), CatalogError> {
         let is_void = match change {
-            CatalogChange::IndexWords { id } => self.indexes_words(id) || self.by_id(id).is_none(),
+            CatalogChange::IndexWords { id } => self.0.with_words.contains(&id) || self.by_id(id).is_none(),
+            CatalogChange::IndexField { id, field } => self.indexes_words(id, field) || self.by_id(id).is_none(),
             _ => change == CatalogChange::Barrier,
         };
         if is_void || self.0.requests.contains(&request) || self.0.indexes.contains_key(&request) {
@@ -252,8 +275,24 @@ impl Contents {
             CatalogChange::Adopt(catalog) if self.version == 0 => *self = Arc::unwrap_or_clone(catalog.0),
             CatalogChange::Adopt(_) | CatalogChange::Barrier => {}
             CatalogChange::IndexWords { id } => _ = self.with_words.insert(id),
+            CatalogChange::IndexField { id, field } => _ = self.text_fields.insert((id, field)),
+            CatalogChange::Alter { id, arguments } => self.alter(id, request, arguments)?,
         }
         self.with_words.retain(|id| self.indexes.contains_key(id));
+        self.text_fields.retain(|(id, _)| self.indexes.contains_key(id));
+        Ok(())
+    }
+
+    fn alter(&mut self, id: u64, new_id: u64, further: Vec<Text>) -> Result<(), CatalogError> {
+        let old = self.indexes.remove(&id).ok_or(CatalogError::UnknownIndex)?;
+        let arguments = old.arguments.iter().cloned().chain(further.into_iter().map(|it| it.0)).collect();
+        self.indexes.insert(new_id, Arc::new(IndexRecord::new(new_id, old.database, old.name.clone(), arguments)));
+        self.names.iter_mut().filter(|name| name.id == id).for_each(|name| name.id = new_id);
+        if self.with_words.contains(&id) {
+            self.with_words.insert(new_id);
+        }
+        let fields = Vec::from_iter(self.text_fields.range((id, 0)..=(id, usize::MAX)).map(|it| (new_id, it.1)));
+        self.text_fields.extend(fields);
         Ok(())
     }
 
@@ -280,20 +319,22 @@ struct Stored {
     names: Vec<Name>,
     #[serde(default)]
     with_words: BTreeSet<u64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    text_fields: BTreeSet<(u64, usize)>,
     requests: Vec<u64>,
 }
 
 impl From<Catalog> for Stored {
     fn from(catalog: Catalog) -> Self {
-        let Contents { version, indexes, names, with_words, requests } = Arc::unwrap_or_clone(catalog.0);
+        let Contents { version, indexes, names, with_words, text_fields, requests } = Arc::unwrap_or_clone(catalog.0);
         let indexes = indexes.values().map(|it| (it.id, Definition::new(it.database, &it.name, it.arguments.clone())));
-        Self { version, indexes: indexes.collect(), names, with_words, requests: requests.into() }
+        Self { version, indexes: indexes.collect(), names, with_words, text_fields, requests: requests.into() }
     }
 }
 
 impl From<Stored> for Catalog {
-    fn from(Stored { version, indexes, names, with_words, requests }: Stored) -> Self {
+    fn from(Stored { version, indexes, names, with_words, text_fields, requests }: Stored) -> Self {
         let indexes = indexes.into_iter().map(|(id, definition)| (id, definition.into_record(id))).collect();
-        Self(Arc::new(Contents { version, indexes, names, with_words, requests: requests.into() }))
+        Self(Arc::new(Contents { version, indexes, names, with_words, text_fields, requests: requests.into() }))
     }
 }

@@ -2,10 +2,10 @@
 
 use larder_base::ids::DatabaseNo;
 use larder_replication::partition::maintenance::{Admission, Maintenance};
-use larder_replication::partition::{Partition, Quota, Role};
+use larder_replication::partition::{Partition, Quota, Role, WorkingMemory};
 
-/// Where nothing can be evicted, search indexes are built up to this fraction beyond a limit. So a full node can
-/// still index a field when a query first names it.
+/// Where nothing can be evicted, search indexes are built up to this fraction beyond a limit. So a node that was full
+/// can build them again after a restart.
 const INDEX_EXCESS_DIVISOR: usize = 16;
 
 /// What decides whether a write can be made as durable as configured.
@@ -33,6 +33,17 @@ pub trait MemoryGate: Send + Sync + 'static {
     /// must hold no partition's lock.
     fn admit_index(&self, _database: DatabaseNo) -> Admission {
         Admission::Admitted
+    }
+
+    /// Records the working memory of searches, and returns that of the node.
+    fn count_searches(&self, _bytes: usize) -> WorkingMemory {
+        WorkingMemory::default()
+    }
+
+    /// Whether an index may take `bytes` more as data: because they are free on every replica's node, or because keys
+    /// can be evicted and `may_displace` is set. Evicts nothing.
+    fn may_index(&self, _database: DatabaseNo, _bytes: usize, _may_displace: bool, _now_ns: u64) -> bool {
+        true
     }
 
     /// What writes need apart from memory.
@@ -129,6 +140,19 @@ impl MemoryGate for Maintenance {
         } else {
             Admission::Admitted
         }
+    }
+
+    fn count_searches(&self, bytes: usize) -> WorkingMemory {
+        self.budget().set_search_bytes(bytes);
+        self.budget().working_memory()
+    }
+
+    fn may_index(&self, database: DatabaseNo, bytes: usize, may_displace: bool, now_ns: u64) -> bool {
+        let fits_quota = |(quota, used): (Quota, usize)| {
+            quota.database != database || quota.limit_bytes == 0 || used + bytes <= quota.limit_bytes
+        };
+        self.used_of_quotas().into_iter().all(fits_quota)
+            && (may_displace && self.budget().may_be_freed() || self.budget().has_room_everywhere(bytes, now_ns))
     }
 
     fn durability(&self) -> Durability {

@@ -210,7 +210,7 @@ impl Dispatcher {
             Box::pin(partition.sync_with_leader()).await;
         }
         let outcome = match kind {
-            ForwardKind::Run if batch.is_search_step() => Box::pin(self.searches.indexer.serve(partition, batch)).await,
+            ForwardKind::Run if batch.is_search_step() => Box::pin(self.searches.serve(partition, batch)).await,
             ForwardKind::Run => self.router.admit_and_run(partition, batch, None, now).await,
             // Boxed, so that the future of the common request stays small.
             _ => Box::pin(self.serve_other(partition, kind, batch, from, now)).await,

@@ -17,6 +17,12 @@ pub trait Derived: Any + Send + Sync {
     /// only be used for hashing.
     fn note_change(&mut self, items: View<'_>, key: &[u8], kind: Option<CollectionKind>);
 
+    /// Whether [`Derived::before_change`] must be called.
+    fn has_readers(&self) -> bool;
+
+    /// A key's collection is about to be changed or removed.
+    fn before_change(&mut self, items: View<'_>, key: HashedKey<'_>);
+
     /// The keys with this prefix have become invisible.
     fn note_invalidation(&mut self, prefix: &[u8]);
 
@@ -29,6 +35,7 @@ pub trait Derived: Any + Send + Sync {
 pub(crate) struct Attachment {
     pub data: Box<dyn Derived>,
     pub bytes: usize,
+    has_readers: bool,
     filter: PrefixFilter,
 }
 
@@ -75,6 +82,11 @@ impl<'a> View<'a> {
         (!heap.is_expired(at, now)).then(|| (heap.item_at(at, now), heap.field_deadline(at)))
     }
 
+    /// An item with the fields that it has at `now`, even if it has expired or was invalidated.
+    pub fn stored(self, key: HashedKey<'_>, now: UnixMs) -> Option<StoredItem<'a>> {
+        Some(self.0.heap.item_at(self.0.find(key.hash, key.key)?.at, now))
+    }
+
     /// The memory of an item, as if it were not compressed.
     pub fn item_bytes(self, key: HashedKey<'_>) -> usize {
         self.0.find(key.hash, key.key).map_or(0, |found| self.0.heap.plain_item_bytes(found.at))
@@ -104,7 +116,14 @@ impl Slot {
 
     /// Attaches data unless there is some, and has it told of the keys with these prefixes, too.
     pub fn attach<T: Derived + Default>(&mut self, prefixes: &[Vec<u8>]) -> &mut T {
-        let new = || Box::new(Attachment { data: Box::<T>::default(), bytes: 0, filter: PrefixFilter::EMPTY });
+        let new = || {
+            Box::new(Attachment {
+                data: Box::<T>::default(),
+                bytes: 0,
+                has_readers: false,
+                filter: PrefixFilter::EMPTY,
+            })
+        };
         let filter = &mut self.0.get_or_insert_with(new).filter;
         prefixes.iter().for_each(|prefix| filter.add(prefix));
         self.get().expect("there is one type of derived data")
@@ -118,7 +137,10 @@ impl Slot {
 fn detached<R>(items: &mut Items, work: impl FnOnce(&mut Slot, View<'_>) -> R) -> R {
     let mut slot = Slot(items.heap.derived.take());
     let result = work(&mut slot, View(items));
-    slot.0.iter_mut().for_each(|it| it.bytes = size_of::<Attachment>() + it.data.bytes());
+    if let Some(attachment) = &mut slot.0 {
+        attachment.bytes = size_of::<Attachment>() + attachment.data.bytes();
+        attachment.has_readers = attachment.data.has_readers();
+    }
     items.heap.derived = slot.0;
     result
 }
@@ -141,6 +163,23 @@ pub fn databases<T: Derived>(
     keyspace.region(region.into()).all_items().map(|(database, items)| {
         (database, View(items), items.heap.derived.as_ref().and_then(|it| (&*it.data as &dyn Any).downcast_ref()))
     })
+}
+
+/// Must be called before an item changes.
+#[inline(always)]
+pub(crate) fn before_change(items: &mut Items, hash: u64, at: Ref) {
+    if items.heap.derived.as_ref().is_some_and(|attachment| attachment.has_readers) {
+        warn_readers(items, hash, at);
+    }
+}
+
+#[cold]
+fn warn_readers(items: &mut Items, hash: u64, at: Ref) {
+    if items.heap.parts(at).1.is_collection() {
+        detached(items, |slot, view| {
+            slot.0.iter_mut().for_each(|it| it.data.before_change(view, HashedKey { hash, key: view.0.heap.key(at) }));
+        });
+    }
 }
 
 /// Must be called after an item was written that is or was a collection, and before one is removed.

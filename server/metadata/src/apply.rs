@@ -365,7 +365,7 @@ impl MetadataState {
     }
 
     fn change_catalog(&mut self, request: u64, change: CatalogChange) -> MetadataResponse {
-        self.require(FeatureLevel::SEARCH)?;
+        self.require(change.level())?;
         let outcome = self.search_catalog.apply(request, change);
         let revision = self.revision();
         outcome.map(|()| Applied::Revision(revision)).map_err(|reason| Refused::Catalog { reason, revision })

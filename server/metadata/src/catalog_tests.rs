@@ -52,3 +52,22 @@ fn the_catalog_is_stored_only_once_it_is_used() {
     state.search_catalog.apply(3, CatalogChange::IndexWords { id: 1 }).unwrap();
     assert_eq!(serde_json::from_slice::<MetadataState>(&serde_json::to_vec(&state).unwrap()).unwrap(), state);
 }
+
+#[test]
+fn an_altered_index_keeps_its_aliases_and_text_fields() {
+    let mut catalog = Catalog::default();
+    catalog.apply(1, create(b"a")).unwrap();
+    catalog.apply(2, CatalogChange::SetAlias { alias: Text(b"b".to_vec()), id: 1, may_replace: false }).unwrap();
+    catalog.apply(3, CatalogChange::IndexField { id: 1, field: 7 }).unwrap();
+    let before = catalog.by_id(1).unwrap().clone();
+    let alter = CatalogChange::Alter { id: 1, arguments: vec![Text(b"more".to_vec())] };
+    let command = MetadataCommand::ChangeCatalog { request: 4, change: alter.clone() };
+    assert_eq!(command.encode()[0], FeatureLevel::SEARCH_FIELDS.0);
+    // The second is a retry, and the third a rival.
+    let outcomes = [4, 4, 5].map(|request| catalog.apply(request, alter.clone()));
+    assert_eq!(outcomes, [Ok(()), Ok(()), Err(CatalogError::UnknownIndex)]);
+    let after = catalog.find(before.database, b"b").unwrap();
+    assert_eq!((after.id, &after.arguments), (4, &[before.arguments.clone(), vec![b"more".to_vec()]].concat()));
+    assert_eq!([(4, 7), (4, 6), (1, 7)].map(|(id, field)| catalog.indexes_words(id, field)), [true, false, false]);
+    assert_eq!(serde_json::from_slice::<Catalog>(&serde_json::to_vec(&catalog).unwrap()).unwrap(), catalog);
+}

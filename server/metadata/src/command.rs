@@ -348,7 +348,7 @@ impl MetadataCommand {
             Self::Keys(_) => FeatureLevel::MERGED_KEYS,
             Self::SetLibraries(_) => FeatureLevel::LIBRARIES,
             Self::ChangeLibraries(_) => FeatureLevel::LIBRARY_CHANGES,
-            Self::ChangeCatalog { .. } => FeatureLevel::SEARCH,
+            Self::ChangeCatalog { change, .. } => change.level(),
             Self::SetUsers(_) => FeatureLevel::USERS,
             Self::ChangeUsers(_) => FeatureLevel::ACCESS_CHANGES,
             Self::SetAway { .. } => FeatureLevel::REPAIRS,

@@ -43,6 +43,11 @@ impl<'a> Document<'a> {
         }
     }
 
+    /// What its size adds to the cost of finding a value.
+    pub fn cost(self) -> u64 {
+        if let Self::Json(root) = self { 1000 + root.text_bytes() as u64 } else { 0 }
+    }
+
     /// # Errors
     /// If a value does not suit the field. Such a document is left out of the index.
     pub fn values(self, field: &Field) -> Result<Values<'a>, &'static str> {

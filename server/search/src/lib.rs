@@ -1,4 +1,4 @@
-//! Search over hashes and JSON documents (decision 0059). This crate knows no Raft, no network and no clock.
+//! Search over hashes and JSON documents (decision 0059). This crate knows no Raft, no network and no clock of its own.
 //!
 //! ```text
 //! FT.CREATE --schema--> Schema            writes --> dirty keys --document, text--> index (one for each region)
@@ -7,6 +7,7 @@
 //!                                     ^------------------- rows ----------------------+
 //! ```
 
+pub mod compat;
 pub mod document;
 pub mod index;
 pub mod query;
@@ -27,7 +28,8 @@ pub struct Error(pub String);
 
 impl Error {
     pub fn timeout() -> Self {
-        let causes = "a partition is unreachable, the index is being built, or the query is too broad for its TIMEOUT";
+        let causes = "a partition is unreachable, the index is being built, the query is too broad for its TIMEOUT, or \
+                      it scans a TEXT field for whose index maxmemory has no room";
         Self(format!("ERR Timeout limit was reached: {causes}"))
     }
 }

@@ -41,17 +41,46 @@ impl StopWords {
     }
 }
 
-/// The length of the word with which `text` begins. A backslash makes the next byte a part of it.
-pub(crate) fn word_length(text: &[u8]) -> usize {
-    let mut length = 0;
-    while starts_with_word(&text[length..]) {
-        length += 1 + usize::from(text[length] == b'\\');
+/// What a byte is to a word: a part that is already folded, one that may need folding, an escape, or no part.
+const PLAIN: u8 = 1;
+const UNFOLDED: u8 = 2;
+const ESCAPE: u8 = 4;
+static CLASSES: [u8; 256] = {
+    let (mut classes, mut byte) = ([0; 256], 0);
+    while byte < classes.len() {
+        classes[byte] = match byte as u8 {
+            b'a'..=b'z' | b'0'..=b'9' | b'_' => PLAIN,
+            b'A'..=b'Z' | 0x80.. => UNFOLDED,
+            b'\\' => ESCAPE,
+            _ => 0,
+        };
+        byte += 1;
     }
-    length
+    classes
+};
+
+/// The length of the word with which `text` begins, and the classes of its bytes. A backslash makes the next byte a
+/// part of it.
+#[inline]
+fn first_word(text: &[u8]) -> (usize, u8) {
+    let (mut length, mut classes) = (0, 0);
+    while length < text.len() {
+        let class = CLASSES[usize::from(text[length])];
+        if class == 0 || class == ESCAPE && length + 1 == text.len() {
+            break;
+        }
+        length += 1 + usize::from(class == ESCAPE);
+        classes |= class;
+    }
+    (length, classes)
+}
+
+pub(crate) fn word_length(text: &[u8]) -> usize {
+    first_word(text).0
 }
 
 pub(crate) fn starts_with_word(text: &[u8]) -> bool {
-    matches!(text, [b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | 0x80.., ..] | [b'\\', _, ..])
+    word_length(&text[..text.len().min(2)]) > 0
 }
 
 pub(crate) fn unescape(text: &[u8]) -> Cow<'_, [u8]> {
@@ -71,13 +100,13 @@ pub fn words<'a>(text: &'a [u8], stop_words: &'a StopWords) -> impl Iterator<Ite
     let mut rest = text;
     std::iter::from_fn(move || {
         loop {
-            while !starts_with_word(rest) {
-                rest = rest.get(1..)?;
-            }
-            let written = rest.split_off(..word_length(rest))?;
-            let word = match unescape(written) {
-                Cow::Borrowed(word) => fold(word),
-                Cow::Owned(word) => Cow::Owned(fold(&word).into_owned()),
+            let (length, classes) = first_word(rest);
+            let written = rest.split_off(..length.max(1))?;
+            let word = match classes {
+                0 => continue,
+                PLAIN => Cow::Borrowed(written),
+                _ if classes & ESCAPE == 0 => fold(written),
+                _ => Cow::Owned(fold(&unescape(written)).into_owned()),
             };
             if written.len() == text.len() || !stop_words.contains(&word) {
                 return Some(word);

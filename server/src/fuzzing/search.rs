@@ -2,6 +2,7 @@
 //! kind, and can be matched against any text. The input has three lines: a query, a document, and optionally the
 //! arguments of FT.CREATE.
 
+use larder_search::compat::Grammar;
 use larder_search::document::Document;
 use larder_search::query::{Filter, Query, QueryOptions};
 use larder_search::schema::Schema;
@@ -28,6 +29,8 @@ pub(super) fn run(input: &[u8]) {
             is_verbatim: input.len().is_multiple_of(2),
             is_in_order: input.len().is_multiple_of(3),
             slop: input.len().is_multiple_of(5).then_some(1),
+            restrictions: &[],
+            grammar: if input.len().is_multiple_of(7) { Grammar::Previous } else { Grammar::Current },
         };
         let Ok(query) = Query::parse(query, &schema, options).map_err(check_error) else { continue };
         query.vectors.iter().for_each(|clause| check_fields(&schema, &[clause.field], "VECTOR"));
@@ -54,7 +57,10 @@ fn check(filter: &Filter, query: &Query, schema: &Schema, text: &[u8]) {
         }
         Filter::Phrase { fields, phrase } => {
             check_fields(schema, fields, "TEXT");
-            let occurs = |stems| phrase.occurs_in(text, &schema.stop_words, stems);
+            let occurs = |stems| {
+                let words = larder_search::text::words(text, &schema.stop_words).enumerate();
+                phrase.occurs_among(words, |place, word| phrase.words[place].iter().any(|it| it.matches(word, stems)))
+            };
             assert!(occurs(true) || !occurs(false));
         }
         Filter::Tag { field, .. } => check_fields(schema, &[*field], "TAG"),

@@ -37,6 +37,18 @@ fn a_search_covers_all_partitions_and_sees_its_pipeline() {
 }
 
 #[test]
+fn a_missing_index_is_reported_in_the_words_of_each_library() {
+    let node = Node::alone(&[]);
+    let mut wire = node.connect();
+    for phrase in ["Unknown index name: no such index 'x'", "Unknown Index name", "not found"] {
+        assert_has(&wire.say("ft.dropindex x"), phrase);
+    }
+    assert_eq!(wire.say("config set search-error-texts redis-stack"), "OK");
+    let replies = b"-Unknown Index name\r\n-Unknown index name\r\n-x: no such index\r\n";
+    wire.ask(b"ft.dropindex x\r\nft.info x\r\nft.search x *\r\n", replies);
+}
+
+#[test]
 fn transactions_and_scripts_search_their_own_writes() {
     in_both_modes(|_, wire| {
         let reply = wire.exec(&[FIRST, "del d:1", "hset d:0 n 0", FIRST, "rename d:2 d:x", FIRST, "del d:0"]);
@@ -44,6 +56,8 @@ fn transactions_and_scripts_search_their_own_writes() {
         assert_eq!(wire.eval(&format!("redis.call('del', KEYS[1]) return {CALL_FIRST}"), &["d:x"]), "[38 d:3 d:4]");
         assert_eq!(wire.exec(&["ft.search i word nocontent limit 0 1"]), "[[38 d:10]]");
         assert_has(&wire.exec(&["del d:3", "ft.info i"]), "num_docs 37 ");
+        assert_eq!(wire.say("ft.alter i schema add g tag"), "OK");
+        assert_eq!(wire.exec(&["hset d:5 g y,x", "ft.tagvals i g"]), "[1 [x y]]");
         assert_has(&wire.exec(&["ft.aggregate i * withcursor"]), "not allowed in a transaction");
         let reply = wire.exec(&["move d:4 1", "swapdb 0 1", FIRST, "swapdb 0 1", FIRST]);
         assert_eq!(reply, "[1 OK [1 d:4] OK [36 d:5 d:6]]");

@@ -6,6 +6,7 @@
 use super::failed;
 use larder_base::ids::DatabaseNo;
 use larder_base::search_catalog::{Catalog, CatalogError, IndexRecord};
+use larder_config::setting;
 use larder_engine::CommandError;
 use larder_engine::acl::denials::{Denial, Origin, Reason};
 use larder_engine::acl::{Call, User};
@@ -45,10 +46,14 @@ impl<'a> Access<'a> {
 
     /// The index with this name or alias, if the user may use it.
     pub fn resolve(&self, catalog: &Catalog, name: &[u8]) -> Result<(Arc<IndexRecord>, Arc<Schema>), CommandError> {
-        let record = catalog.find(self.database, name).ok_or_else(|| unknown_index(name))?;
+        let record = catalog.find(self.database, name).ok_or_else(|| self.unknown_index(name))?;
         let schema = Schema::of(record).map_err(failed)?;
         self.check(name, &schema)?;
         Ok((Arc::clone(record), schema))
+    }
+
+    pub fn unknown_index(&self, name: &[u8]) -> CommandError {
+        unknown_index(self.node, self.command, name)
     }
 
     /// Checks the permissions for the keys of an index, and records a denial in the ACL log.
@@ -72,10 +77,16 @@ impl<'a> Access<'a> {
     }
 }
 
-pub fn unknown_index(name: &[u8]) -> CommandError {
-    failed(format_args!(
-        "{} '{}'",
-        CatalogError::UnknownIndex,
-        String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)])
-    ))
+/// Libraries recognize a missing index by the text of the error: by one of four phrases, or by all of it.
+pub(super) fn unknown_index(node: &dyn NodePort, command: &str, name: &[u8]) -> CommandError {
+    let name = String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)]);
+    if node.settings().get(setting!("search-error-texts")) != "redis-stack" {
+        return failed(format_args!("{} '{name}' (Unknown Index name: not found)", CatalogError::UnknownIndex));
+    }
+    match command {
+        "ft.dropindex" | "ft.tagvals" => failed("Unknown Index name"),
+        "ft.aliasadd" | "ft.aliasupdate" => failed("Unknown index name (or name is an alias itself)"),
+        "ft.info" | "ft.alter" => failed("Unknown index name"),
+        _ => failed(format_args!("{name}: no such index")),
+    }
 }

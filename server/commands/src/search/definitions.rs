@@ -1,10 +1,11 @@
-//! The commands that define and list indexes: FT.CREATE, FT.ALIASADD, FT.ALIASUPDATE, FT.ALIASDEL, FT._LIST and
-//! LARDER INDEXES. The metadata group judges each change, so of two rival commands exactly one succeeds.
+//! The commands that define and list indexes: FT.CREATE, FT.ALTER, FT.ALIASADD, FT.ALIASUPDATE, FT.ALIASDEL, FT._LIST
+//! and LARDER INDEXES. The metadata group judges each change, so of two rival commands exactly one succeeds.
 
-use super::access::NAME_BYTES_MAX;
+use super::access::{NAME_BYTES_MAX, unknown_index};
 use super::{Access, BASE, failed};
 use crate::cluster::larder::LARDER_ROW;
 use futures::FutureExt;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_base::search_catalog::{BYTES_MAX, Catalog, CatalogChange, CatalogError, Definition, IndexRecord};
 use larder_base::text::Text;
@@ -13,6 +14,7 @@ use larder_engine::node::metadata_update::unchanged;
 use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use larder_search::compat::Grammar;
 use larder_search::schema::Schema;
 use std::sync::Arc;
 
@@ -32,6 +34,19 @@ pub static CREATE: CommandSpec = CommandSpec {
     complexity: "O(N), N fields",
     differs: "Works in every database. Not allowed in a transaction or script.",
     handler: Handler::Connection(&OnConnection(create)),
+    ..CHANGE
+};
+
+pub static ALTER: CommandSpec = CommandSpec {
+    name: "ft.alter",
+    level: FeatureLevel::SEARCH_FIELDS,
+    arity: Arity::AtLeast(5),
+    flags: CHANGE.flags.union(Flags::DENYOOM),
+    usage: "index SCHEMA ADD <field [AS name] <TAG | NUMERIC | TEXT | GEO | VECTOR> [option ...]> ...",
+    summary: "Add fields to a search index, which is then built again.",
+    complexity: "O(N), N fields",
+    differs: "Searches wait for the build, and cursors end. No SKIPINITIALSCAN. Not allowed in a transaction or script.",
+    handler: Handler::Connection(&OnConnection(alter)),
     ..CHANGE
 };
 
@@ -92,8 +107,39 @@ fn create(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuff
     let arguments: Vec<&[u8]> = args.iter().skip(2).collect();
     let schema = Schema::parse(&arguments).map_err(failed)?;
     Access::of(&**context.node, context.session, CREATE.name, args).check(name, &schema)?;
+    let grammar = Grammar::of(context.node.level());
+    schema.hints.iter().try_for_each(|hint| grammar.require_current(hint)).map_err(failed)?;
     let arguments = arguments.into_iter().map(<[u8]>::to_vec).collect();
     Ok(reply_after(context, CatalogChange::Create(Definition::new(context.session.database, name, arguments))))
+}
+
+fn alter(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let access = Access::of(&**context.node, context.session, ALTER.name, args);
+    let (record, _) = access.resolve(&context.node.search_catalog(), &args[1])?;
+    if args[2].eq_ignore_ascii_case(b"SKIPINITIALSCAN") {
+        return Err(CommandError::text("ERR SKIPINITIALSCAN is not supported in FT.ALTER"));
+    } else if !args[2].eq_ignore_ascii_case(b"SCHEMA") || !args[3].eq_ignore_ascii_case(b"ADD") {
+        return Err(CommandError::text("ERR Bad arguments for FT.ALTER: expected SCHEMA ADD after the index"));
+    } else if args.span_bytes() > BYTES_MAX {
+        return Err(failed(CatalogError::TooLarge));
+    }
+    let (node, fields) = (Arc::clone(context.node), args.iter().skip(4).map(|word| Text(word.to_vec())).collect());
+    Ok(reply_with(async move { add_fields(&*node, record, fields).await }))
+}
+
+/// If a rival FT.ALTER has replaced the definition first, this one follows it.
+async fn add_fields(node: &dyn NodePort, mut record: Arc<IndexRecord>, fields: Vec<Text>) -> Result<(), CommandError> {
+    loop {
+        Schema::check_addition(&record, &Vec::from_iter(fields.iter().map(|word| &word.0[..]))).map_err(failed)?;
+        match propose(node, CatalogChange::Alter { id: record.id, arguments: fields.clone() }).await? {
+            Err(CatalogError::UnknownIndex) => {}
+            outcome => return outcome.map_err(failed),
+        }
+        let is_successor =
+            |next: &Arc<IndexRecord>| next.id != record.id && next.arguments.starts_with(&record.arguments);
+        let next = node.search_catalog().find(record.database, &record.name).cloned().filter(is_successor);
+        record = next.ok_or_else(|| unknown_index(node, ALTER.name, &record.name))?;
+    }
 }
 
 fn set_alias(context: &ConnectionContext<'_>, args: Args<'_>, may_replace: bool) -> Result<Flow, CommandError> {
@@ -130,10 +176,13 @@ fn checked_name(name: &[u8]) -> Result<&[u8], CommandError> {
 
 fn reply_after(context: &ConnectionContext<'_>, change: CatalogChange) -> Flow {
     let node = Arc::clone(context.node);
+    reply_with(async move { propose(&*node, change).await?.map_err(failed) })
+}
+
+fn reply_with(outcome: impl Future<Output = Result<(), CommandError>> + Send + 'static) -> Flow {
     let later = async move {
-        let outcome = apply(&*node, change).await;
         let mut reply = ReplyBuffer::default();
-        match outcome {
+        match outcome.await {
             Ok(()) => reply.ok(),
             Err(error) => error.write(&mut reply),
         }
@@ -142,8 +191,9 @@ fn reply_after(context: &ConnectionContext<'_>, change: CatalogChange) -> Flow {
     Flow::Wait(later.boxed())
 }
 
-async fn apply(node: &dyn NodePort, change: CatalogChange) -> Result<(), CommandError> {
-    node.change_search_catalog(change).await.map_err(|why| unchanged("search indexes", why))?.map_err(failed)
+/// The verdict of the metadata group, or the reason why there is none.
+async fn propose(node: &dyn NodePort, change: CatalogChange) -> Result<Result<(), CatalogError>, CommandError> {
+    node.change_search_catalog(change).await.map_err(|why| unchanged("search indexes", why))
 }
 
 /// The catalog with every change that was acknowledged at any node, even if this one was unresponsive then.
@@ -158,7 +208,8 @@ pub async fn current_catalog(node: &dyn NodePort) -> Result<Catalog, CommandErro
 
 /// Drops an index and its aliases on all nodes. The caller has checked the user's permissions.
 pub async fn drop_index(node: &dyn NodePort, record: &IndexRecord) -> Result<(), CommandError> {
-    apply(node, CatalogChange::Drop { id: record.id }).await
+    let outcome = propose(node, CatalogChange::Drop { id: record.id }).await?;
+    outcome.map_err(|_| unknown_index(node, super::documents::DROPINDEX.name, &record.name))
 }
 
 /// Drops the indexes of a database that was flushed, or of all. Without any, the metadata group is not involved.
@@ -167,7 +218,8 @@ pub async fn drop_flushed(node: &dyn NodePort, database: Option<DatabaseNo>) -> 
         return Ok(());
     }
     let change = CatalogChange::Flush { database: database.map(|flushed| flushed.0) };
-    apply(node, change).await.map_err(|error| failed(format_args!("{error}; the keys were deleted")))
+    let outcome = propose(node, change).await.and_then(|verdict| verdict.map_err(failed));
+    outcome.map_err(|error| failed(format_args!("{error}; the keys were deleted")))
 }
 
 fn list(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {

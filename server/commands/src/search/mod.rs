@@ -10,8 +10,9 @@ pub mod documents;
 pub mod queries;
 pub mod reference;
 pub mod step;
+pub mod task;
 
-pub use access::{Access, unknown_index};
+pub use access::Access;
 pub(crate) use definitions::INDEXES;
 pub use definitions::{current_catalog, drop_flushed, drop_index};
 use larder_base::feature_level::FeatureLevel;
@@ -30,6 +31,7 @@ pub static COMMANDS: &[&CommandSpec] = &[
     &definitions::ALIASADD,
     &definitions::ALIASDEL,
     &definitions::ALIASUPDATE,
+    &definitions::ALTER,
     &definitions::CREATE,
     &definitions::LIST,
     &documents::DROPINDEX,
@@ -37,6 +39,7 @@ pub static COMMANDS: &[&CommandSpec] = &[
     &queries::CURSOR,
     &queries::INFO,
     &queries::SEARCH,
+    &queries::TAGVALS,
 ];
 
 /// The reply for an error of the search crate or of the catalog.

@@ -1,8 +1,10 @@
-//! FT.SEARCH, FT.AGGREGATE, FT.INFO and FT.CURSOR. `dispatch::search` runs them in [steps](super::step). The handlers
-//! here serve transactions and scripts in single-partition mode.
+//! FT.SEARCH, FT.AGGREGATE, FT.INFO, FT.TAGVALS and FT.CURSOR. `dispatch::search` runs them in [steps](super::step). The
+//! handlers here serve transactions and scripts in single-partition mode.
 
 use super::step::{OFFLOADED, Step, node};
 use super::{Access, BASE, failed};
+use bytes::Bytes;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, UserNo};
 use larder_engine::acl::User;
 use larder_engine::exec::budget::request_bytes_max;
@@ -11,7 +13,8 @@ use larder_engine::scripting::runner::{NON_LOCAL, holds_all};
 use larder_engine::services::access::client_of;
 use larder_engine::{CommandError, CommandSpec, Context, Control, Fanout, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
-use larder_search::results::Search;
+use larder_search::results::{Outcome, Search};
+use larder_search::schema::CursorCounts;
 use std::sync::Arc;
 
 const QUERY: CommandSpec = CommandSpec {
@@ -25,7 +28,7 @@ const QUERY: CommandSpec = CommandSpec {
 pub static SEARCH: CommandSpec = CommandSpec {
     name: "ft.search",
     id: 700,
-    usage: "index query [NOCONTENT] [VERBATIM] [WITHSCORES] [RETURN count field ...] [INORDER] [SCORER scorer] [SORTBY field [ASC | DESC]] [LIMIT offset num] [TIMEOUT milliseconds] [PARAMS count <name value> ...] [DIALECT dialect]",
+    usage: "index query [NOCONTENT] [VERBATIM] [WITHSCORES] [FILTER field min max] [GEOFILTER field lon lat radius unit] [RETURN count field ...] [INORDER] [SCORER scorer] [SORTBY field [ASC | DESC]] [LIMIT offset num] [TIMEOUT milliseconds] [PARAMS count <name value> ...] [DIALECT dialect]",
     summary: "Find the documents that match a query, in the whole cluster.",
     differs: "A time-out is an error, never a partial result. Ties are ordered by key. Returned keys count as used.",
     handler: Handler::ReadAll(|context, args, reply| run(&SEARCH, context, args, reply), Fanout::Concat),
@@ -53,6 +56,21 @@ pub static INFO: CommandSpec = CommandSpec {
     handler: Handler::ReadAll(|context, args, reply| run(&INFO, context, args, reply), Fanout::Concat),
     ..QUERY
 };
+
+pub static TAGVALS: CommandSpec = CommandSpec {
+    name: "ft.tagvals",
+    id: 703,
+    level: FeatureLevel::SEARCH_FIELDS,
+    arity: Arity::Exactly(3),
+    usage: "index field",
+    summary: "Return the distinct values of a TAG field, in the whole cluster.",
+    complexity: "O(N), N documents",
+    handler: Handler::ReadAll(|context, args, reply| run(&TAGVALS, context, args, reply), Fanout::Concat),
+    ..QUERY
+};
+
+/// How many cursors a node keeps.
+pub const CURSORS_MAX: usize = 128;
 
 pub static CURSOR: CommandSpec = CommandSpec {
     name: "ft.cursor",
@@ -93,6 +111,26 @@ impl AtomicCaller<'_> {
     }
 }
 
+/// For FT.INFO.
+pub fn count_cursors(node: &dyn NodePort, index: u64) -> CursorCounts {
+    let all = node.clients().searches.cursors.lock();
+    let of_index = all.iter().filter(|id| **id == index).count();
+    CursorCounts { of_index: of_index as u64, all: all.len() as u64, capacity: CURSORS_MAX as u64 }
+}
+
+/// Writes the reply of a search that has no cursor, and returns the keys in it.
+pub fn finish_at_once(
+    node: &dyn NodePort,
+    step: &Step<'_>,
+    search: Search,
+    reply: &mut ReplyBuffer,
+) -> Result<Vec<Bytes>, CommandError> {
+    match search.finish(&|| count_cursors(node, step.record.id), reply).map_err(failed)? {
+        Outcome::Finished(finished) => Ok(finished.used),
+        Outcome::Continued(_) => unreachable!("only a cursor has further rounds"),
+    }
+}
+
 fn run(
     spec: &CommandSpec,
     context: &mut Context<'_>,
@@ -104,14 +142,14 @@ fn run(
     }
     let (node, database) = (node(context)?, context.keyspace.database());
     let step = AtomicCaller { node: &*node, user: context.user, client: context.client, database }.begin(spec, args)?;
-    let mut search = Search::new(Arc::clone(&step.request), request_bytes_max(node.settings().live()));
+    let mut search = Search::new(Arc::clone(&step.request), 0, request_bytes_max(node.settings().live()));
     loop {
-        search.absorb(step.rows(&*node, context, &search.header(), None)?.into()).map_err(failed)?;
+        search.absorb(step.rows(&*node, context, &search.header(&|_| true), None)?.into()).map_err(failed)?;
         if !search.end_round() {
             break;
         }
     }
-    for key in search.finish(0, reply).map_err(failed)?.used {
+    for key in finish_at_once(&*node, &step, search, reply)? {
         context.keyspace.get(&key, context.now, context.touch);
     }
     Ok(())

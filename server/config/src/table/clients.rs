@@ -92,6 +92,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         "N",
         "Maximum number of keys tracked for client-side caching (CLIENT TRACKING); 0: no limit",
     ),
+    setting(
+        "search-error-texts",
+        Kind::OneOf(&["combined", "redis-stack"]),
+        "combined",
+        Shared,
+        "COMBINED|REDIS-STACK",
+        "Error for a missing search index. combined: contains the phrases that most libraries look for. redis-stack: \
+         exactly the text of Redis Stack, for libraries that compare all of it, such as Redis OM for Node",
+    ),
 ];
 
 /// Refuses more clients than the system allows.

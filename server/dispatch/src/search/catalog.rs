@@ -4,6 +4,7 @@ use crate::router::Router;
 use larder_base::search_catalog::CatalogChange;
 use larder_commands::search::{Access, current_catalog};
 use larder_engine::CommandError;
+use larder_search::FieldNo;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ struct Confirmation {
 #[derive(Default)]
 pub(super) struct CatalogClient {
     latest: tokio::sync::Mutex<Confirmation>,
-    /// The indexes whose words were proposed, but are not in the local catalog yet.
-    proposed: Arc<parking_lot::Mutex<BTreeSet<u64>>>,
+    /// The TEXT fields that were proposed, but are not in the local catalog yet.
+    proposed: Arc<parking_lot::Mutex<BTreeSet<(u64, FieldNo)>>>,
 }
 
 impl CatalogClient {
@@ -48,16 +49,16 @@ impl CatalogClient {
         latest.has_succeeded
     }
 
-    /// Has all replicas index the TEXT fields of these indexes, so that a failover needs no time or memory for that.
-    pub fn propose_words(&self, router: &Router, ids: &BTreeSet<u64>) {
+    /// Has all replicas index these TEXT fields as data, so that a failover needs no time or memory for that.
+    pub fn propose_fields(&self, router: &Router, fields: &BTreeSet<(u64, FieldNo)>) {
         let catalog = router.node.search_catalog();
-        self.proposed.lock().retain(|id| catalog.by_id(*id).is_some() && !catalog.indexes_words(*id));
-        for &id in ids.iter().filter(|id| self.proposed.lock().insert(**id)) {
-            let change = router.node.change_search_catalog(CatalogChange::IndexWords { id });
+        self.proposed.lock().retain(|(id, field)| catalog.by_id(*id).is_some() && !catalog.indexes_words(*id, *field));
+        for &(id, field) in fields.iter().filter(|field| self.proposed.lock().insert(**field)) {
+            let change = router.node.change_search_catalog(CatalogChange::IndexField { id, field });
             let proposed = Arc::clone(&self.proposed);
             router.detach(Box::pin(async move {
                 if change.await.is_err() {
-                    proposed.lock().remove(&id);
+                    proposed.lock().remove(&(id, field));
                 }
             }));
         }

@@ -9,7 +9,7 @@ use larder_base::ids::{ClientId, PartitionId};
 use larder_base::search_catalog::IndexRecord;
 use larder_commands::search::documents::{DELETE_DOCUMENT, LIST_DOCUMENTS};
 use larder_commands::search::step::{MALFORMED, check_reply, strings_of};
-use larder_commands::search::{Access, current_catalog, drop_index, unknown_index};
+use larder_commands::search::{Access, current_catalog, drop_index};
 use larder_engine::CommandError;
 use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
 use larder_keyspace::key_map::KeyMap;
@@ -32,7 +32,7 @@ impl Searches {
         let catalog = current_catalog(access.node).await?;
         let (record, _) = Access { writes, ..access }.resolve(&catalog, &access.args[1])?;
         let mut tries = 1..TRIES_MAX;
-        while writes && !self.delete_documents(&record).await? {
+        while writes && !self.delete_documents(&access, &record).await? {
             tries.next().ok_or(HELD_UP)?;
             (self.router.env.sleep)(RETRY_PAUSE).await;
         }
@@ -46,7 +46,7 @@ impl Searches {
     }
 
     /// Makes one pass. Returns false if keys may have moved behind it.
-    async fn delete_documents(&self, record: &IndexRecord) -> Result<bool, SearchError> {
+    async fn delete_documents(&self, access: &Access<'_>, record: &IndexRecord) -> Result<bool, SearchError> {
         Box::pin(self.placement.until_repaired()).await.map_err(SearchError::Undelivered)?;
         let first = self.latest_map().await?;
         let (mut id, mut position) = (PartitionId(0), 0);
@@ -54,7 +54,7 @@ impl Searches {
             if self.router.node.clients().pause.holds(true) {
                 return Err(HELD_UP.into());
             }
-            let page = Box::pin(self.delete_page(record, &first, id, position));
+            let page = Box::pin(self.delete_page(access, record, &first, id, position));
             let Some(next) = self.indexer.pacer.run(&self.router.env, page).await? else { break };
             position = next;
             id.0 += u16::from(next == 0);
@@ -71,6 +71,7 @@ impl Searches {
     /// Returns the next position, or `None` if the mode has changed.
     async fn delete_page(
         &self,
+        access: &Access<'_>,
         record: &IndexRecord,
         map: &KeyMap,
         id: PartitionId,
@@ -83,7 +84,7 @@ impl Searches {
             let Some(reply) = reply_of(router.deliver(&list, router.now()).await)? else { return Ok(None) };
             let strings: Vec<_> = strings_of(&reply)?.collect();
             let [next, type_name, keys @ ..] = &strings[..] else {
-                router.node.search_catalog().by_id(record.id).ok_or_else(|| unknown_index(&record.name))?;
+                router.node.search_catalog().by_id(record.id).ok_or_else(|| access.unknown_index(&record.name))?;
                 (router.env.sleep)(RETRY_PAUSE).await;
                 continue;
             };

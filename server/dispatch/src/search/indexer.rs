@@ -1,171 +1,162 @@
-//! Works on the indexes of this node's replicas, in slices: in the background, and to prepare a step.
+//! The background work on the indexes of this node's replicas, in slices (decision 0064).
 
 use super::pacer::Pacer;
-use crate::batch::EncodedBatch;
-use crate::replies::every_reply;
 use crate::router::Router;
+use larder_base::ids::DatabaseNo;
 use larder_base::search_catalog::Catalog;
-use larder_commands::search::step::{HEADER_AT, SEARCH_STEP, Step};
-use larder_engine::CommandError;
-use larder_engine::exec::cost::OFFLOAD_COST;
-use larder_engine::exec::encoded_batch::BatchReader;
+use larder_commands::search::task::slice_cost;
+use larder_keyspace::Keyspace;
+use larder_replication::partition::WorkingKind;
 use larder_replication::partition::maintenance::Admission;
-use larder_replication::partition::{Partition, Role, SubBatchOutcome};
-use larder_search::index::{self, Preparation, Progress};
-use larder_search::results::{header_distance_max, header_needs_vectors};
+use larder_search::FieldNo;
+use larder_search::compat::Grammar;
+use larder_search::index::{self, Meter, Policy, Sacrifice};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// FT.INFO waits for this many slices of a partition's build, and then reports that it is under way.
-const INFO_SLICES_MAX: u32 = 64;
-/// During a migration, a step may look up the owner of each document, at this cost.
-const OWNER_COST: u64 = 100;
 const EVICTION_PAUSE: Duration = Duration::from_millis(1);
+/// A TEXT field counts as used for this long after a query.
+const USE_MS: u64 = 3_600_000;
+/// After this many queries without such a pause, a field may become data. No person sends as many by hand.
+const REGULAR_QUERIES: u64 = 100;
 
-pub(crate) struct Indexer {
-    pub(super) router: Arc<Router>,
-    pub(super) pacer: Pacer,
+pub(super) struct Indexer {
+    router: Arc<Router>,
+    pub pacer: Pacer,
+    /// The indexes for which the log has said that a field is scanned.
+    warned: Mutex<BTreeSet<u64>>,
 }
 
-/// Must be kept until the step has run.
-#[derive(Default)]
-pub(super) struct Prepared {
-    preparation: Option<Preparation>,
-    /// Whether the step may run on a thread that serves connections.
-    pub is_cheap: bool,
-}
-
-impl EncodedBatch {
-    #[inline]
-    pub(crate) fn is_search_step(&self) -> bool {
-        self.bytes.starts_with(&SEARCH_STEP.id.to_le_bytes())
-    }
+/// The most working memory that the indexes of TEXT fields may take.
+struct Room {
+    /// While some are unused.
+    unused: usize,
+    used: usize,
+    /// What a permanent field may displace.
+    displaced: usize,
 }
 
 impl Indexer {
+    pub fn new(router: &Arc<Router>) -> Self {
+        Self { router: Arc::clone(router), pacer: Pacer::default(), warned: Mutex::default() }
+    }
+
     /// Gives each replica one slice. Returns whether more is left to do.
-    pub(super) async fn run_pass(&self, catalog: &Catalog) -> bool {
-        let Router { routes, node, memory, env, .. } = &*self.router;
-        let (mut full, mut paused) = (Vec::from_iter(catalog.iter().map(|record| record.database)), Vec::new());
-        full.dedup();
-        full.retain(|database| {
-            let admission = memory.admit_index(*database);
-            paused.extend((admission == Admission::Refused).then_some(*database));
-            admission != Admission::Admitted
+    pub async fn run_pass(&self, catalog: &Catalog) -> bool {
+        let Router { node, env, .. } = &*self.router;
+        let (searches, (full, is_evicting), room) =
+            (&node.clients().searches, self.full_databases(catalog), self.room());
+        self.shed(catalog, &room).await;
+        let now = env.unix_ms();
+        searches.uses.lock().retain(|(id, _), it| now.abs_diff(it.last) < USE_MS && catalog.by_id(*id).is_some());
+        let used = searches.uses.lock().keys().copied().collect();
+        let slices = self.each_replica(|keyspace| {
+            // With an older catalog, it would drop an index that a search has begun meanwhile.
+            let (catalog, memory) = (&node.search_catalog(), &searches.memory);
+            let (unused_bytes_max, used_bytes_max) = (room.unused, room.used);
+            let policy = Policy { catalog, full: &full, used: &used, memory, unused_bytes_max, used_bytes_max, now };
+            index::maintain(keyspace, &policy, &Meter::new(slice_cost(&**node), env.boot_ns, u64::MAX))
         });
-        let (is_evicting, mut has_more) = (full.len() > paused.len(), false);
-        *node.clients().paused_indexing.write() = paused;
-        for partition in routes.partitions().iter().filter(|partition| !partition.is_absent()) {
-            let slice = async {
-                // With an older catalog, it would drop an index that a search has begun meanwhile.
-                let mut state = partition.enter()?;
-                Some(index::maintain(&mut state.keyspace, &node.search_catalog(), &full))
-            };
-            has_more |= self.pacer.run(env, slice).await == Some(true);
-        }
+        let has_more = slices.await.contains(&Some(true));
         if is_evicting && !has_more {
             (env.sleep)(EVICTION_PAUSE).await;
         }
         has_more || is_evicting
     }
 
-    /// [`index::align_words`] for all replicas. It follows a pass that has left nothing to do, so that words take no
-    /// memory or time from the other fields.
-    pub(super) async fn align_words(&self, catalog: &Catalog) -> BTreeSet<u64> {
-        let Router { routes, node, env, .. } = &*self.router;
-        let (paused, mut unrecorded) = (node.clients().paused_indexing.read().clone(), BTreeSet::new());
-        for partition in routes.partitions().iter().filter(|partition| !catalog.is_empty() && !partition.is_absent()) {
-            let slice = async { Some(index::align_words(&mut partition.enter()?.keyspace, catalog, &paused)) };
-            unrecorded.extend(self.pacer.run(env, slice).await.unwrap_or_default());
+    /// Works on each replica in its turn. The result is `None` for one that is busy.
+    async fn each_replica<T>(&self, work: impl Fn(&mut Keyspace) -> T) -> Vec<Option<T>> {
+        let mut results = Vec::new();
+        for partition in self.router.routes.partitions().iter().filter(|partition| !partition.is_absent()) {
+            let slice = async { Some(work(&mut partition.enter()?.keyspace)) };
+            results.push(self.pacer.run(&self.router.env, slice).await);
         }
-        unrecorded
+        results
     }
 
-    /// Does what a step would otherwise do under one hold of the lock.
-    pub(super) async fn prepare(
-        &self,
-        partition: &Partition,
-        step: &Step<'_>,
-        header: &[u8],
-    ) -> Result<Prepared, CommandError> {
-        let (env, mut prepared, mut built_slices) = (&self.router.env, Prepared::default(), 0);
-        loop {
-            step.left_ns(env)?;
-            let slice = self.prepare_slice(partition, step, header, &mut prepared);
-            match (self.pacer.run(env, slice).await, &mut prepared.preparation) {
-                (Progress::Scanning, Some(preparation)) => {
-                    while !self.pacer.run(env, async { preparation.scan() }).await {
-                        step.left_ns(env)?;
-                    }
-                }
-                (Progress::Building, _) if step.request.query().is_none() && built_slices == INFO_SLICES_MAX => break,
-                (Progress::Building, _) => built_slices += 1,
-                (Progress::Ready, _) => break,
-                _ => {}
-            }
-        }
-        Ok(prepared)
+    /// The databases in which nothing may be built now, and whether an eviction is about to change that for some.
+    fn full_databases(&self, catalog: &Catalog) -> (Vec<DatabaseNo>, bool) {
+        let (mut full, mut paused) = (Vec::from_iter(catalog.iter().map(|record| record.database)), Vec::new());
+        full.dedup();
+        full.retain(|database| {
+            let admission = self.router.memory.admit_index(*database);
+            paused.extend((admission == Admission::Refused).then_some(*database));
+            admission != Admission::Admitted
+        });
+        let is_evicting = full.len() > paused.len();
+        *self.router.node.clients().searches.paused.write() = paused;
+        (full, is_evicting)
     }
 
-    async fn prepare_slice(
-        &self,
-        partition: &Partition,
-        Step { record, request, .. }: &Step<'_>,
-        header: &[u8],
-        prepared: &mut Prepared,
-    ) -> Progress {
-        let admission = self.router.memory.admit_index(record.database);
-        let is_locked = 'locked: {
-            let Some(mut state) = partition.enter() else { break 'locked true };
-            if !matches!(state.role, Role::Solo | Role::Leader) {
-                return Progress::Ready;
-            }
-            let is_built = || index::is_built(&state.keyspace, record, request.query().map(|query| &**query));
-            match admission {
-                Admission::Refused if !is_built() => {
-                    // The step will see this, and answer accordingly.
-                    let mut paused = self.router.node.clients().paused_indexing.write();
-                    paused.retain(|database| *database != record.database);
-                    paused.push(record.database);
-                    return Progress::Ready;
-                }
-                Admission::Wait if !is_built() => break 'locked false,
-                _ => {}
-            }
-            let preparation = prepared.preparation.get_or_insert_with(|| {
-                let query = request.query().filter(|_| header_needs_vectors(header) || !is_built());
-                Preparation::new(Arc::clone(record), query.cloned(), header_distance_max(header))
-            });
-            let now = self.router.env.unix_ms().max(state.clock);
-            let progress = preparation.step(&mut state.keyspace, now);
-            let is_migrating = state.keyspace.ownership().is_some_and(|own| !own.map.migrations.is_empty());
-            let filtered = if is_migrating { state.keyspace.len_of(record.database) as u64 } else { 0 };
-            prepared.is_cheap = progress == Progress::Ready
-                && request.cost(&state.keyspace, header).saturating_add(filtered * OWNER_COST) <= OFFLOAD_COST;
-            return progress;
-        };
-        if !is_locked {
-            (self.router.env.sleep)(EVICTION_PAUSE).await;
-            return Progress::Building;
-        }
-        // The step reports a busy script.
-        Box::pin(self.router.turn(partition)).await.map_or(Progress::Ready, |_| Progress::Indexing)
+    /// Reports the working memory of searches, and divides their allowance. Half a share is for scans and cursors, and
+    /// unused fields leave as much of the free memory alone, so that they are gone before the cache is full.
+    fn room(&self) -> Room {
+        let memory = &self.router.node.clients().searches.memory;
+        let working = self.router.memory.count_searches(memory.words() + memory.readers());
+        let (allowance, half) = (working.allowance(WorkingKind::Searches), working.share / 2);
+        memory.set_readers_max(allowance.map_or(usize::MAX, |allowance| allowance.max(half)));
+        let Some(allowance) = allowance else { return Room { unused: usize::MAX, used: usize::MAX, displaced: 0 } };
+        let used = allowance.saturating_sub(memory.readers().max(half));
+        Room { unused: working.free().saturating_sub(half + memory.readers()).min(used), used, displaced: half }
     }
 
-    /// Prepares and runs a step that another node has sent.
-    pub(crate) async fn serve(&self, partition: &Arc<Partition>, batch: &EncodedBatch) -> SubBatchOutcome {
-        let (router, mut reader, mut prepared) = (&self.router, BatchReader::new(&batch.bytes), Prepared::default());
-        // The step reports what cannot be decoded.
-        if let Ok(Some(command)) = reader.next_command()
-            && let Ok(Some(step)) = Step::decode(&*router.node, command.args)
-        {
-            prepared = match self.prepare(partition, &step, &command.args[HEADER_AT]).await {
-                Ok(prepared) => prepared,
-                Err(error) => return SubBatchOutcome::Applied(every_reply(batch.count, &format!("-{error}\r\n"))),
+    /// Brings the working memory of searches back within its limits.
+    async fn shed(&self, catalog: &Catalog, room: &Room) {
+        let memory = &self.router.node.clients().searches.memory;
+        for sacrifice in [
+            Sacrifice::UnusedFields,
+            Sacrifice::UnfinishedFields,
+            Sacrifice::UsedFields,
+            Sacrifice::IdleScans,
+            Sacrifice::Snapshots(memory.readers_max() / 16),
+            Sacrifice::Snapshots(1),
+        ] {
+            let is_short = || match sacrifice {
+                Sacrifice::UnusedFields => memory.words() > room.unused,
+                Sacrifice::UnfinishedFields | Sacrifice::UsedFields => memory.words() > room.used,
+                Sacrifice::IdleScans | Sacrifice::Snapshots(_) => !memory.fits_readers(0),
             };
+            if !is_short() {
+                continue;
+            }
+            let affected = self.each_replica(|keyspace| index::shed(keyspace, sacrifice, &is_short)).await;
+            if matches!(sacrifice, Sacrifice::UnfinishedFields | Sacrifice::UsedFields) {
+                affected.into_iter().flatten().flatten().for_each(|id| self.warn_of_scans(catalog, id));
+            }
         }
-        let batch = EncodedBatch { needs_estimate: !prepared.is_cheap, ..batch.clone() };
-        self.pacer.run(&router.env, async { router.run_in_turn(partition, &batch, None, router.now()).await }).await
+    }
+
+    fn warn_of_scans(&self, catalog: &Catalog, id: u64) {
+        let mut warned = self.warned.lock();
+        warned.retain(|id| catalog.by_id(*id).is_some());
+        if let Some(record) = catalog.by_id(id).filter(|_| warned.insert(id)) {
+            let index = record.name.escape_ascii().to_string();
+            tracing::warn!(
+                index,
+                "word queries scan a TEXT field, since there is no memory for its index: raise maxmemory"
+            );
+        }
+    }
+
+    /// The TEXT fields that should become data on all replicas: they are in regular use, complete here, and fit.
+    pub async fn regular_fields(&self, catalog: &Catalog) -> BTreeSet<(u64, FieldNo)> {
+        let Router { node, memory, env, .. } = &*self.router;
+        let mut candidates = node.clients().searches.uses.lock().clone();
+        candidates.retain(|(id, field), it| it.queries >= REGULAR_QUERIES && !catalog.indexes_words(*id, *field));
+        let mut regular = BTreeSet::new();
+        for (id, field) in candidates.into_keys().filter(|_| Grammar::of(node.level()).is_current()) {
+            let Some(record) = catalog.by_id(id) else { continue };
+            let sizes = self.each_replica(|keyspace| index::words_bytes(keyspace, record, field)).await;
+            let sum = sizes.into_iter().try_fold((0, 0), |sum, it| it?.map(|more| (sum.0 + more.0, sum.1 + more.1)));
+            // Without documents, this node cannot tell what the field takes elsewhere.
+            if let Some((bytes @ 1.., permanent)) = sum
+                && memory.may_index(record.database, bytes, bytes + permanent <= self.room().displaced, (env.boot_ns)())
+            {
+                regular.insert((id, field));
+            }
+        }
+        regular
     }
 }

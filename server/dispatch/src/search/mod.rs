@@ -4,6 +4,7 @@ mod catalog;
 mod cursors;
 mod deletion;
 mod indexer;
+mod local_step;
 mod pacer;
 mod rounds;
 
@@ -14,15 +15,16 @@ use crate::rejection::Rejection;
 use crate::router::Router;
 use bytes::{Bytes, BytesMut};
 use catalog::CatalogClient;
-use cursors::{Cursors, Owner};
+use cursors::{Cursors, Opened, Owner};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use indexer::Indexer;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_commands::search::documents::{DROPINDEX, TOUCH_DOCUMENTS, by_partition};
-use larder_commands::search::queries::CURSOR;
+use larder_commands::search::queries::{AGGREGATE, CURSOR, count_cursors};
 use larder_commands::search::step::{Step, contain};
 use larder_commands::search::{Access, failed};
+use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::cost::{Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
 use larder_engine::exec::number;
@@ -30,8 +32,8 @@ use larder_engine::node::session::Session;
 use larder_engine::{CommandError, CommandSpec};
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
-use larder_protocol::{Args, ReplyBuffer};
-use larder_search::results::Finished;
+use larder_protocol::{Args, CommandBatch, ProtocolVersion, ReplyBuffer};
+use larder_search::results::{Finished, Outcome, Search};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ use std::time::Duration;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often the background task looks for work.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
+/// How long FT.CURSOR DEL waits for the partitions. Otherwise their snapshots expire.
+const CLOSING_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many keys are touched at a time.
 const TOUCHED_KEYS_MAX: usize = 256;
 /// The cost of decoding or encoding a byte of rows.
@@ -56,7 +60,7 @@ pub struct Searches {
     router: Arc<Router>,
     coordinator: Arc<Coordinator>,
     placement: Arc<KeyPlacement>,
-    pub(crate) indexer: Indexer,
+    indexer: Indexer,
     catalog: CatalogClient,
     cursors: Cursors,
 }
@@ -67,7 +71,7 @@ impl Searches {
             router: Arc::clone(router),
             coordinator: Arc::clone(coordinator),
             placement: Arc::clone(placement),
-            indexer: Indexer { router: Arc::clone(router), pacer: Default::default() },
+            indexer: Indexer::new(router),
             catalog: CatalogClient::default(),
             cursors: Cursors::new(router),
         }
@@ -81,7 +85,7 @@ impl Searches {
                 let catalog = this.router.node.search_catalog();
                 this.cursors.expire(&catalog);
                 if catalog.is_default() || !this.indexer.run_pass(&catalog).await {
-                    this.catalog.propose_words(&this.router, &this.indexer.align_words(&catalog).await);
+                    this.catalog.propose_fields(&this.router, &this.indexer.regular_fields(&catalog).await);
                     drop(this);
                     (env.sleep)((env.until_relaxed_tick)(MAINTENANCE_PERIOD)).await;
                 }
@@ -89,7 +93,7 @@ impl Searches {
         })
     }
 
-    /// Executes FT.SEARCH, FT.AGGREGATE, FT.INFO, FT.CURSOR or FT.DROPINDEX.
+    /// Executes FT.SEARCH, FT.AGGREGATE, FT.INFO, FT.TAGVALS, FT.CURSOR or FT.DROPINDEX.
     pub fn run<'a>(
         &'a self,
         session: &'a Session,
@@ -114,21 +118,66 @@ impl Searches {
     }
 
     async fn search(&self, session: &Session, spec: &CommandSpec, access: Access<'_>) -> Result<Bytes, SearchError> {
-        let (index, search) = loop {
+        let id = self.cursors.next_id();
+        loop {
             self.catalog.await_index(&self.router, &access).await?;
             let step = contain(|| Step::begin(spec, &access, access.args))?;
-            // Otherwise the name no longer means this index.
-            if let Some(search) = self.ask_partitions(&step).await? {
-                break (step.record.id, search);
+            if step.request.has_cursor() {
+                self.cursors.admit(None)?;
             }
-        };
-        let (id, mut reply) = (self.cursors.next_id(), ReplyBuffer::new(session.version));
-        let cost = search.finish_cost();
-        let finish = move || Ok((search.finish(id, &mut reply).map_err(failed)?, reply.take()));
-        let (finished, reply) = self.compute(cost, finish).await?;
-        finished.cursor.iter().try_for_each(|cursor| self.cursors.admit(cursor))?;
-        self.conclude(session, index, id, finished).await;
-        Ok(reply)
+            let search = Search::new(Arc::clone(&step.request), id, self.bytes_max());
+            // Otherwise the name no longer means this index.
+            let Some((Finished { used, cursor }, reply)) = self.complete(session, &step, search).await? else {
+                continue;
+            };
+            if let Some(cursor) = cursor {
+                // An alias may be moved while the cursor is open.
+                let (mut command, mut words) = (CommandBatch::default(), Vec::from_iter(access.args.iter()));
+                words[1] = &step.record.name;
+                command.push(&words);
+                let opened = Opened { cursor, command };
+                if let Err(refusal) = self.cursors.admit(Some(&opened)) {
+                    Box::pin(self.close(&step, opened.cursor)).await;
+                    return Err(refusal.into());
+                }
+                self.cursors.keep(id, Owner::of(session, step.record.id), opened);
+            }
+            self.touch(session, used).await;
+            return Ok(reply);
+        }
+    }
+
+    fn bytes_max(&self) -> usize {
+        request_bytes_max(self.router.node.settings().live())
+    }
+
+    /// Runs the rounds of a search, and writes its reply. `None` if the index is gone, or its alias has moved.
+    async fn complete(
+        &self,
+        session: &Session,
+        step: &Step<'_>,
+        mut search: Search,
+    ) -> Result<Option<(Finished, Bytes)>, SearchError> {
+        loop {
+            let Some(answered) = self.ask_partitions(step, search).await? else { return Ok(None) };
+            let (node, index, mut reply) = (Arc::clone(&self.router.node), step.record.id, reply_buffer(session));
+            let cost = answered.finish_cost();
+            let finish = move || {
+                Ok((answered.finish(&|| count_cursors(&*node, index), &mut reply).map_err(failed)?, reply.take()))
+            };
+            match self.compute(cost, finish).await? {
+                (Outcome::Finished(finished), reply) => return Ok(Some((finished, reply))),
+                (Outcome::Continued(next), _) => search = *next,
+            }
+        }
+    }
+
+    /// Frees a cursor, and what the partitions keep for it.
+    async fn close(&self, step: &Step<'_>, cursor: larder_search::results::Cursor) {
+        if let Some(search) = Search::closing(&cursor) {
+            self.router.env.timeout(CLOSING_TIMEOUT, self.ask_partitions(step, search)).await;
+        }
+        larder_keyspace::reclaim::later(cursor);
     }
 
     async fn use_cursor(&self, session: &Session, access: Access<'_>) -> Result<Bytes, SearchError> {
@@ -141,24 +190,35 @@ impl Searches {
         };
         let (record, _) = access.resolve(&self.router.node.search_catalog(), &args[2])?;
         let id = number::not_negative(&args[3], CommandError::InvalidCursor)? as u64;
-        let cursor = self.cursors.take(id, Owner::of(session, record.id))?;
+        let owner = Owner::of(session, record.id);
+        let Opened { mut cursor, command } = self.cursors.take(id, owner)?;
+        let step = contain(|| Step::begin(&AGGREGATE, &Access { user: None, ..access }, command.args(&[], 0)))?;
         if is(1, "del") {
-            larder_keyspace::reclaim::later(cursor);
+            self.close(&step, cursor).await;
             return Ok(Bytes::from_static(b"+OK\r\n"));
         }
-        let (cost, mut reply) = (cursor.bytes() as Cost * BYTE_COST, ReplyBuffer::new(session.version));
-        let read = move || Ok((cursor.read((count > 0).then_some(count), id, &mut reply), reply.take()));
-        let (finished, reply) = self.compute(cost, read).await?;
-        self.conclude(session, record.id, id, finished).await;
+        let (count, bytes_max, mut reply) = ((count > 0).then_some(count), self.bytes_max(), reply_buffer(session));
+        let cost = cursor.turn_cost(count);
+        let resume = move || {
+            cursor.turn_page(count);
+            Ok((Search::resume(cursor, bytes_max, &mut reply).map_err(failed)?, reply.take()))
+        };
+        let (Finished { used, cursor }, reply) = match self.compute(cost, resume).await? {
+            (Outcome::Finished(finished), reply) => (finished, reply),
+            (Outcome::Continued(search), _) => {
+                self.complete(session, &step, *search).await?.ok_or_else(|| access.unknown_index(&args[2]))?
+            }
+        };
+        if let Some(cursor) = cursor {
+            self.cursors.keep(id, owner, Opened { cursor, command });
+        }
+        self.touch(session, used).await;
         Ok(reply)
     }
 
-    /// Keeps the rows that are left under the cursor `id`, and touches the keys of the reply.
-    async fn conclude(&self, session: &Session, index: u64, id: u64, finished: Finished) {
-        if let Some(cursor) = finished.cursor {
-            self.cursors.keep(id, Owner::of(session, index), cursor);
-        }
-        for keys in finished.used.chunks(TOUCHED_KEYS_MAX).filter(|_| !session.no_touch) {
+    /// Counts the keys of a reply as used.
+    async fn touch(&self, session: &Session, used: Vec<Bytes>) {
+        for keys in used.chunks(TOUCHED_KEYS_MAX).filter(|_| !session.no_touch) {
             let (map, router) = (self.router.routes.key_map(), Arc::clone(&self.router));
             let touch = |(id, keys): (_, Vec<_>)| self.read_step(&map, id, session.database, &TOUCH_DOCUMENTS, &keys);
             let mut steps: Vec<_> = by_partition(&map, keys).into_iter().map(touch).collect();
@@ -201,6 +261,12 @@ impl Searches {
         step.batch.keyed = true;
         step
     }
+}
+
+/// Valkey GLIDE reads these replies only in the form of RESP2, whichever protocol it has chosen.
+fn reply_buffer(session: &Session) -> ReplyBuffer {
+    let is_glide = session.version == ProtocolVersion::Resp3 && session.client.is_library("Glide");
+    ReplyBuffer::new(if is_glide { ProtocolVersion::Resp2 } else { session.version })
 }
 
 fn scope_of(map: &KeyMap) -> Scope {

@@ -1,5 +1,6 @@
 //! The rounds of a search. In each, every partition answers once, under one [reference map](Reference).
 
+use super::local_step::LocalStep;
 use super::{BYTE_COST, RETRY_PAUSE, SearchError, Searches, reply_of, scope_of};
 use crate::batch::{Delivery, RoutedBatch};
 use crate::local_check::{WholePartition, check_local};
@@ -12,7 +13,6 @@ use larder_base::planted::{Bug, planted};
 use larder_commands::search::reference::Reference;
 use larder_commands::search::step::{Answer, SEARCH_STEP, Step, contain};
 use larder_commands::search::{Access, failed};
-use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::cost::Cost;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::{CommandError, CommandSpec};
@@ -35,18 +35,33 @@ struct Round {
     is_valid: bool,
 }
 
+impl Round {
+    fn header(&self, id: PartitionId) -> Vec<u8> {
+        self.search.header(&|key| self.map.is_single || self.map.partition_of(key) == id)
+    }
+}
+
+/// `None` if a planted bug leaves the partition out.
+fn answer_of(delivery: Delivery) -> Result<Option<Answer>, SearchError> {
+    match reply_of(delivery) {
+        Err(_) if planted(Bug::SearchIsPartial) => Ok(None),
+        Err(error) => Err(error),
+        Ok(Some(reply)) => Ok(Some(Answer::decode(&reply)?)),
+        Ok(None) => Ok(Some(Answer::BEHIND)),
+    }
+}
+
 impl Searches {
     /// Runs all rounds. `None` if the index is gone, or its alias has moved.
-    pub(super) async fn ask_partitions(&self, step: &Step<'_>) -> Result<Option<Search>, SearchError> {
-        let rounds = Box::pin(self.run_rounds(step));
+    pub(super) async fn ask_partitions(&self, step: &Step<'_>, search: Search) -> Result<Option<Search>, SearchError> {
+        let rounds = Box::pin(self.run_rounds(step, search));
         let Some(timeout) = step.request.timeout().filter(|timeout| *timeout < TIMER_MAX) else { return rounds.await };
         let result = self.router.env.timeout(timeout + timeout / GRACE_DIVISOR, rounds).await;
         result.ok_or_else(|| failed(larder_search::Error::timeout()))?
     }
 
-    async fn run_rounds(&self, step: &Step<'_>) -> Result<Option<Search>, SearchError> {
+    async fn run_rounds(&self, step: &Step<'_>, mut search: Search) -> Result<Option<Search>, SearchError> {
         let (routes, node) = (&self.router.routes, &self.router.node);
-        let mut search = Search::new(Arc::clone(&step.request), request_bytes_max(node.settings().live()));
         loop {
             let round = self.run_round(step, Round { search, map: routes.key_map(), is_valid: true }).await?;
             search = round.search;
@@ -81,7 +96,7 @@ impl Searches {
             if router.partition(id).leads() {
                 local.push(id);
             } else {
-                let routed = self.encode(step, &round.map, id, false, &round.search.header());
+                let routed = self.encode(step, &round.map, id, false, &round.header(id), 0);
                 let sent = router.send(&routed, None, now);
                 remote.push(async move { router.await_delivery(&routed, sent, now).await });
             }
@@ -95,43 +110,61 @@ impl Searches {
         while round.is_valid
             && let Some(delivery) = remote.next().await
         {
-            round = self.absorb(round, delivery).await?;
+            round = self.absorb(round, answer_of(delivery)?).await?;
         }
         debug_assert!(!round.is_valid || local.is_empty() && remote.is_empty(), "a search leaves out a partition");
         Ok(round)
     }
 
-    fn encode(&self, step: &Step<'_>, map: &KeyMap, id: PartitionId, is_first: bool, header: &[u8]) -> RoutedBatch {
-        let mut routed = step.with_words(&self.router.env, &Reference::encode(map, id, is_first), header, |words| {
-            self.read_step(map, id, step.record.database, &SEARCH_STEP, &words[1..])
-        });
+    fn encode(
+        &self,
+        step: &Step<'_>,
+        map: &KeyMap,
+        id: PartitionId,
+        is_first: bool,
+        header: &[u8],
+        ticket: u64,
+    ) -> RoutedBatch {
+        let mut routed =
+            step.with_words(&self.router.env, &Reference::encode(map, id, is_first), header, ticket, |words| {
+                self.read_step(map, id, step.record.database, &SEARCH_STEP, &words[1..])
+            });
         routed.batch.is_brief = planted(Bug::SearchIsPartial);
         routed
     }
 
     /// Asks one partition, wherever it is led, and waits for its answer.
     async fn ask(&self, step: &Step<'_>, round: Round, id: PartitionId, is_first: bool) -> Result<Round, SearchError> {
-        let header = round.search.header();
-        let prepared = self.indexer.prepare(self.router.partition(id), step, &header).await?;
-        let direct = async { prepared.is_cheap.then(|| self.read_directly(step, &round.map, id, &header)).flatten() };
-        if let Some(rows) = self.indexer.pacer.run(&self.router.env, direct).await {
-            return self.merge(round, rows?.into()).await;
-        }
-        let mut routed = self.encode(step, &round.map, id, is_first, &header);
-        routed.batch.needs_estimate = !prepared.is_cheap;
-        let delivery = self.indexer.pacer.run(&self.router.env, self.deliver(routed)).await;
-        self.absorb(round, delivery).await
+        let (header, env) = (round.header(id), &self.router.env);
+        let mut local = LocalStep::new(self, self.router.partition(id), step, &header)?;
+        let answer = loop {
+            local.prepare().await?;
+            let direct = async { local.is_cheap.then(|| self.begin_directly(step, &round.map, id, &local)).flatten() };
+            let answer = match self.indexer.pacer.run(env, direct).await.transpose()? {
+                Some(has_begun) => Some(Answer { map: None, rows: has_begun.then(Bytes::new) }),
+                None => {
+                    let mut routed = self.encode(step, &round.map, id, is_first, &header, local.loan.ticket);
+                    routed.batch.needs_estimate = !local.is_cheap;
+                    answer_of(self.indexer.pacer.run(env, self.deliver(routed)).await)?
+                }
+            };
+            if !local.must_repeat() || answer.as_ref().is_some_and(|answer| answer.rows.is_some()) {
+                break answer;
+            }
+        };
+        let Some(answer) = answer else { return Ok(round) };
+        self.absorb(round, Some(local.complete(answer).await?)).await
     }
 
-    /// The rows of a local partition, unless anything stands in the way. Encoding and delivering a step would cost
-    /// more than a selective search itself.
-    fn read_directly(
+    /// Begins the task of a local partition, unless anything stands in the way. Encoding and delivering a step would
+    /// cost more than a selective search itself.
+    fn begin_directly(
         &self,
         step: &Step<'_>,
         map: &KeyMap,
         id: PartitionId,
-        header: &[u8],
-    ) -> Option<Result<Vec<u8>, CommandError>> {
+        local: &LocalStep<'_>,
+    ) -> Option<Result<bool, CommandError>> {
         let (partition, now, scope) = (self.router.partition(id), self.router.now(), scope_of(map));
         let mut state = partition.enter()?;
         check_local(&mut state, partition, &WholePartition { scope, writes: false }, now.boot_ns).ok()?;
@@ -141,7 +174,7 @@ impl Searches {
         }
         let options = CommandOptions { database: step.record.database, scope, ..Default::default() };
         let mut context = state.context(now.wall(), now.tick, options, self.router.next_seed());
-        Some(contain(|| step.rows(&*self.router.node, &mut context, header, None)))
+        Some(contain(|| step.begin_task(&*self.router.node, &mut context, &mut local.loan.lock(), None)))
     }
 
     fn deliver(&self, routed: RoutedBatch) -> BoxFuture<'_, Delivery> {
@@ -158,28 +191,23 @@ impl Searches {
             let (step, map) = (&step, &map);
             let build = |id| async move {
                 match self.router.partition(id) {
-                    partition if partition.leads() => drop(self.indexer.prepare(partition, step, &[]).await),
-                    _ => drop(self.deliver(self.encode(step, map, id, false, &[])).await),
+                    partition if partition.leads() => {
+                        if let Ok(mut local) = LocalStep::new(self, partition, step, &[]) {
+                            _ = local.prepare().await;
+                        }
+                    }
+                    _ => drop(self.deliver(self.encode(step, map, id, false, &[], 0)).await),
                 }
             };
             join_all(partitions.map(build)).await;
         })
     }
 
-    async fn absorb(&self, mut round: Round, delivery: Delivery) -> Result<Round, SearchError> {
-        let Answer { map, rows } = match reply_of(delivery) {
-            Err(_) if planted(Bug::SearchIsPartial) => return Ok(round),
-            Err(error) => return Err(error),
-            Ok(Some(reply)) => Answer::decode(&reply)?,
-            Ok(None) => Answer { map: None, rows: None },
-        };
+    async fn absorb(&self, mut round: Round, answer: Option<Answer>) -> Result<Round, SearchError> {
+        let Some(Answer { map, rows }) = answer else { return Ok(round) };
         map.iter().for_each(|map| self.router.routes.observe_key_map(map));
         let Some(rows) = rows else { return Ok(Round { is_valid: false, ..round }) };
         round.map = map.unwrap_or(round.map);
-        self.merge(round, rows).await
-    }
-
-    async fn merge(&self, mut round: Round, rows: Bytes) -> Result<Round, SearchError> {
         let cost = rows.len() as Cost * BYTE_COST;
         Ok(self.compute(cost, move || round.search.absorb(rows).map(|()| round).map_err(failed)).await?)
     }

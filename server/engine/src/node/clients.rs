@@ -2,6 +2,7 @@
 
 use super::cached_stats::CachedStats;
 use super::mirrors::Mirrors;
+use super::searches::SearchState;
 use crate::acl::Access;
 use crate::bus::peers::PendingAcks;
 use crate::client::Client;
@@ -14,7 +15,7 @@ use crate::scripts::Scripts;
 use crate::sentinel::Sentinel;
 use crate::subscriptions::Subscriptions;
 use crate::tracking::{RemoteTracking, Tracking};
-use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_base::ids::NodeNo;
 use parking_lot::RwLock;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -46,8 +47,7 @@ pub struct Clients {
     pub sentinel: Sentinel,
     /// What mirrors have reported, to any node.
     pub mirrors: Arc<Mirrors>,
-    /// The databases in which search indexes are not built, for lack of memory.
-    pub paused_indexing: RwLock<Vec<DatabaseNo>>,
+    pub searches: SearchState,
     /// Node stats for the commands that scripts call.
     pub cached_stats: RwLock<CachedStats>,
 }

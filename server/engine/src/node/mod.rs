@@ -18,6 +18,7 @@ mod persistence;
 pub mod plan;
 pub mod protection;
 mod replication;
+pub mod searches;
 pub mod session;
 mod stats;
 mod status;

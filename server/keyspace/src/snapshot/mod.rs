@@ -11,7 +11,7 @@ use crate::storage::arena::{CHUNK_BYTES_MAX, Ref};
 use crate::storage::table::Found;
 use crate::store::Region;
 use crate::value_cursors::Readers;
-use crate::{Annotated, Deadline, Keyspace, compression};
+use crate::{Annotated, Deadline, Keyspace, compression, derived};
 use digest_scan::{Cursor, DigestScan};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
@@ -86,6 +86,7 @@ impl Region {
         if self.value_cursors.may_have(hash) {
             self.save_for_cursors(hash, at, change);
         }
+        derived::before_change(&mut self.items, hash, at);
     }
 
     #[cold]

@@ -1,18 +1,18 @@
 //! Questions about an index that are answered without building it, and so without memory.
 
 use super::fields::FieldIndex;
-use super::planning::depth_of;
+use super::shard::Depth;
 use super::shards;
 use crate::document::Document;
-use crate::query::Query;
 use crate::schema::Schema;
 use larder_base::search_catalog::IndexRecord;
 use larder_keyspace::Keyspace;
 
-/// Whether an index, and the fields that a query needs, lack only the dirty keys.
-pub fn is_built(keyspace: &Keyspace, record: &IndexRecord, query: Option<&Query>) -> bool {
+/// Whether an index lacks only the dirty keys and, unless `with_words` is set, words. A query scans for those.
+pub fn is_built(keyspace: &Keyspace, record: &IndexRecord, with_words: bool) -> bool {
     let mut regions = (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record));
-    regions.all(|(_, shard)| shard.is_some_and(|shard| shard.is_built(depth_of(query))))
+    let depth = if with_words { Depth::Words } else { Depth::Keys };
+    regions.all(|(_, shard)| shard.is_some_and(|shard| !shard.is_building(depth)))
 }
 
 /// Whether a document has no malformed value, for which an index would leave it out.

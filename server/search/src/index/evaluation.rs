@@ -1,62 +1,109 @@
-//! Finds the documents of a shard that match a query.
+//! Finds the matches of a filter among some documents of a shard.
 
 use super::fields::Column;
 use super::lists::filtered;
+use super::memo::Memo;
+use super::meter::{LOOKUP_COST, Meter};
 use super::shard::Shard;
 use super::terms::{TermNo, Terms};
+use super::words::Pin;
 use crate::document::{Document, Values};
 use crate::query::{Filter, Pattern, Phrase, Query};
-use crate::vector::{Originals, Probe};
-use crate::{DocumentNo, Error, FieldNo, Result};
+use crate::vector::{Goal, Originals, Probe};
+use crate::{DocumentNo, FieldNo};
 use larder_base::clock::UnixMs;
 use larder_keyspace::derived::View;
 use larder_keyspace::prefetch_whole;
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
-use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
 /// The same as that of the GEO commands.
 const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
-/// The clock is read after this many small pieces of work.
-const CLOCK_PERIOD: u32 = 32;
+/// The costs of testing a document's numbers, and its points.
+const NUMBER_COST: u64 = 6;
+const POINT_COST: u64 = 50;
 
-pub struct Evaluation<'a> {
+/// A query and a shard, under one hold of the lock.
+#[derive(Clone, Copy)]
+pub struct Scope<'a> {
     pub shard: &'a Shard,
-    items: View<'a>,
-    query: &'a Query,
-    now: UnixMs,
-    is_overdue: &'a dyn Fn() -> bool,
-    work: Cell<u32>,
-    has_timed_out: Cell<bool>,
-    /// By clause and document.
-    pub distances: BTreeMap<(usize, DocumentNo), f64>,
+    pub items: View<'a>,
+    pub query: &'a Query,
+    pub now: UnixMs,
+    pub meter: &'a Meter,
+}
+
+impl<'a> Scope<'a> {
+    /// The terms of a TAG field, or of a TEXT field in one of these texts.
+    pub fn terms(self, pins: &[Pin], field: FieldNo) -> &'a Terms {
+        let text = || self.shard.words.texts.iter().find(|text| text.field == field && text.is_among(pins));
+        self.shard.fields[field].terms().or_else(|| Some(&text()?.terms)).expect("the query's fields are indexed")
+    }
+}
+
+/// Its results are of no use if the meter has refused anything: see [`Meter::attempt`].
+pub struct Evaluation<'a> {
+    pub scope: Scope<'a>,
+    memo: &'a Memo,
+    /// The distances and scores that it has computed.
+    pub figures: Vec<((DocumentNo, usize), f64)>,
     /// If set, vector clauses match all their candidates, and only list them here.
     pub candidates: Option<Vec<(usize, RoaringBitmap)>>,
 }
 
+/// The terms that some patterns stand for in a field.
+#[derive(Default)]
+pub struct TermSet<'a> {
+    /// Sorted.
+    listed: SmallVec<[TermNo; 4]>,
+    expanded: SmallVec<[&'a RoaringBitmap; 1]>,
+}
+
+impl TermSet<'_> {
+    pub fn contains(&self, term: TermNo) -> bool {
+        self.listed.binary_search(&term).is_ok() || self.expanded.iter().any(|terms| terms.contains(term))
+    }
+
+    /// The position of the first of these terms in a list. Most sets have only one.
+    #[inline]
+    fn first_in(&self, list: &[TermNo]) -> Option<usize> {
+        match (&self.listed[..], self.expanded.is_empty()) {
+            ([], true) => None,
+            ([only], true) => position_of(*only, list),
+            _ => list.iter().position(|term| self.contains(*term)),
+        }
+    }
+
+    /// The parts of a list that follow these terms.
+    pub fn tails<'a>(&self, mut list: &'a [TermNo]) -> impl Iterator<Item = &'a [TermNo]> {
+        std::iter::from_fn(move || {
+            list = &list[self.first_in(list)? + 1..];
+            Some(list)
+        })
+    }
+}
+
+#[inline]
+fn position_of(term: TermNo, list: &[TermNo]) -> Option<usize> {
+    let is_other = |[a, b, c, d]: &&[TermNo; 4]| (*a != term) & (*b != term) & (*c != term) & (*d != term);
+    let skipped = 4 * list.as_chunks().0.iter().take_while(is_other).count();
+    list[skipped..].iter().position(|other| *other == term).map(|at| skipped + at)
+}
+
 /// Operands of a conjunction run in this order, so that the expensive ones get few candidates.
-pub fn stage(filter: &Filter) -> u8 {
+fn stage(filter: &Filter) -> u8 {
     match filter {
         Filter::All | Filter::Word { .. } | Filter::Tag { .. } | Filter::Missing(_) => 0,
         Filter::Numeric { .. } => 1,
         Filter::Geo { .. } => 2,
         Filter::Phrase { .. } => 3,
         Filter::VectorRange(_) => 4,
-        _ => operands(filter).iter().map(stage).max().unwrap_or(0),
+        _ => filter.operands().iter().map(stage).max().unwrap_or(0),
     }
 }
 
-pub fn operands(filter: &Filter) -> &[Filter] {
-    match filter {
-        Filter::And(all) | Filter::Or(all) => all,
-        Filter::Not(one) | Filter::Optional(one) | Filter::Weighted(_, one) => std::slice::from_ref(one),
-        _ => &[],
-    }
-}
-
-pub fn in_stages(filters: &[Filter]) -> Vec<&Filter> {
+fn in_stages(filters: &[Filter]) -> Vec<&Filter> {
     let mut ordered = Vec::from_iter(filters);
     ordered.sort_by_cached_key(|filter| stage(filter));
     ordered
@@ -73,77 +120,57 @@ fn is_near(one: [f64; 2], other: [f64; 2], meters: f64) -> bool {
 }
 
 impl<'a> Evaluation<'a> {
-    pub fn new(
-        shard: &'a Shard,
-        items: View<'a>,
-        query: &'a Query,
-        now: UnixMs,
-        is_overdue: &'a dyn Fn() -> bool,
-    ) -> Self {
-        let (work, has_timed_out, distances) = Default::default();
-        Self { shard, items, query, now, is_overdue, work, has_timed_out, distances, candidates: None }
-    }
-
-    /// Once this is false, work is skipped, and [`Evaluation::checked`] fails.
-    pub fn has_time(&self) -> bool {
-        self.work.set((self.work.get() + 1) % CLOCK_PERIOD);
-        if self.work.get() == 0 && (self.is_overdue)() {
-            self.has_timed_out.set(true);
-        }
-        !self.has_timed_out.get()
-    }
-
-    pub fn checked<T>(&self, result: T) -> Result<T> {
-        if self.has_timed_out.get() { Err(Error::timeout()) } else { Ok(result) }
-    }
-
-    pub fn document<'b>(&'b self, no: DocumentNo, buffer: &'b mut Vec<u8>) -> Option<Document<'b>> {
-        let (item, _) = self.items.peek(self.shard.documents.key(no), self.now)?;
-        Document::of(item.read(buffer).value, self.shard.schema.key_type)
+    pub fn new(scope: Scope<'a>, memo: &'a Memo) -> Self {
+        Self { scope, memo, figures: Vec::new(), candidates: None }
     }
 
     pub fn terms(&self, field: FieldNo) -> &'a Terms {
-        self.shard.fields[field].terms().expect("the query's fields are indexed")
+        self.scope.terms(&self.memo.pins, field)
     }
 
-    /// The terms of a field that any of the patterns stands for, sorted.
-    pub fn expand(&self, field: FieldNo, patterns: &[Pattern]) -> Vec<TermNo> {
-        let mut found = RoaringBitmap::new();
-        for pattern in patterns.iter().take_while(|_| self.has_time()) {
-            if !matches!(pattern, Pattern::Exact(_) | Pattern::Stemmed { .. }) {
-                self.work.set(CLOCK_PERIOD - 1);
+    /// The terms of a field that any of the patterns stands for.
+    pub fn expand(&self, field: FieldNo, patterns: &[Pattern]) -> TermSet<'a> {
+        let (meter, mut set) = (self.scope.meter, TermSet::default());
+        for pattern in patterns.iter().take_while(|_| meter.may_go_on()) {
+            match self.memo.expansion(field, pattern) {
+                Some(expansion) => set.expanded.push(&expansion.terms),
+                None => meter.spend(self.terms(field).expand(pattern, &mut |term| set.listed.push(term))),
             }
-            self.terms(field).expand(pattern, &mut |term| {
-                found.insert(term);
-                true
-            });
         }
-        found.iter().collect()
+        set.listed.sort_unstable();
+        set.listed.dedup();
+        set
     }
 
     /// The documents that have any of the patterns in any of the fields.
     pub fn containing(&self, fields: &[FieldNo], patterns: &[Pattern]) -> RoaringBitmap {
-        let mut found = RoaringBitmap::new();
-        for field in fields {
-            self.expand(*field, patterns).into_iter().for_each(|term| self.terms(*field).collect(term, &mut found));
+        let (meter, mut found) = (self.scope.meter, RoaringBitmap::new());
+        for (field, terms) in fields.iter().map(|field| (*field, self.terms(*field))) {
+            for pattern in patterns.iter().take_while(|_| meter.may_go_on()) {
+                match self.memo.expansion(field, pattern) {
+                    Some(expansion) => found |= &expansion.documents,
+                    None => {
+                        meter.spend(terms.expand(pattern, &mut |term| meter.spend(terms.collect(term, &mut found))))
+                    }
+                }
+            }
         }
         found
     }
 
-    /// The matches of the whole query.
-    pub fn run(&mut self, visible: &RoaringBitmap, distance_max: f64) -> RoaringBitmap {
-        let found = self.matching(&self.query.filter, visible);
-        match self.query.nearest {
-            Some(clause) if !found.is_empty() => self.by_distance(clause, &found, distance_max),
-            _ => found,
-        }
-    }
-
     pub fn matching(&mut self, filter: &Filter, among: &RoaringBitmap) -> RoaringBitmap {
-        if among.is_empty() || !self.has_time() {
+        let Scope { shard, meter, .. } = self.scope;
+        let count = among.len();
+        let cost_of_each = match filter {
+            Filter::Numeric { .. } => NUMBER_COST,
+            Filter::Geo { .. } => POINT_COST,
+            _ => 0,
+        };
+        meter.spend(LOOKUP_COST + count / 64);
+        if count == 0 || !meter.afford(count * cost_of_each) {
             return RoaringBitmap::new();
         }
-        let column = |field: &FieldNo| &self.shard.fields[*field].column;
+        let column = |field: &FieldNo| &shard.fields[*field].column;
         match filter {
             Filter::All => among.clone(),
             Filter::And(all) => in_stages(all).into_iter().fold(among.clone(), |left, one| self.matching(one, &left)),
@@ -166,38 +193,53 @@ impl<'a> Evaluation<'a> {
                 let Column::Points(points) = column(field) else { unreachable!("the parser checks types") };
                 filtered(among, |no| points.get(no).iter().any(|it| is_near(*it, [*longitude, *latitude], *meters)))
             }
-            Filter::Missing(field) => &self.shard.fields[*field].missing & among,
+            Filter::Missing(field) => &shard.fields[*field].missing & among,
             Filter::VectorRange(clause) => self.by_distance(*clause, among, f64::INFINITY),
         }
     }
 
     fn with_phrase(&self, field: FieldNo, phrase: &Phrase, among: &RoaringBitmap) -> RoaringBitmap {
         let candidates = phrase.words.iter().fold(among.clone(), |left, word| left & self.containing(&[field], word));
-        let (schema, stems, mut buffer) = (&self.shard.schema, self.terms(field).stems(), Vec::new());
+        let (terms, Scope { shard, meter, .. }) = (self.terms(field), self.scope);
+        let cost = terms.list_cost(shard.documents.len()) * phrase.words.len() as u64;
+        if candidates.is_empty() || !meter.afford(candidates.len() * cost) {
+            return RoaringBitmap::new();
+        }
+        let sets = Vec::from_iter(phrase.words.iter().map(|word| self.expand(field, word)));
+        if phrase.slop == 0 && phrase.is_in_order {
+            let is_continued = |tail: &[TermNo]| {
+                tail.len() >= sets.len() - 1 && sets[1..].iter().zip(tail).all(|(set, term)| set.contains(*term))
+            };
+            return filtered(&candidates, |no| sets[0].tails(terms.list(no)).any(is_continued));
+        }
+        let all = self.expand(field, &phrase.words.concat());
         filtered(&candidates, |no| {
-            self.has_time()
-                && matches!(self.document(no, &mut buffer).map(|it| it.values(&schema.fields[field])),
-                    Some(Ok(Values::Texts(all))) if all.iter().any(|it| phrase.occurs_in(it, &schema.stop_words, stems)))
+            terms.positions(no).any(|words| {
+                phrase.occurs_among(words.filter(|(_, term)| all.contains(*term)), |place, term| {
+                    sets[place].contains(*term)
+                })
+            })
         })
     }
 
-    fn by_distance(&mut self, clause: usize, among: &RoaringBitmap, distance_max: f64) -> RoaringBitmap {
+    /// The documents that a vector clause selects among these. KNN yields all ties of its last.
+    pub fn by_distance(&mut self, clause: usize, among: &RoaringBitmap, distance_max: f64) -> RoaringBitmap {
         if let Some(candidates) = &mut self.candidates {
             candidates.push((clause, among.clone()));
             return among.clone();
         }
-        let (field, probe) = (self.query.vectors[clause].field, &self.query.vectors[clause].probe);
-        let earlier = self.shard.scan_for(field, probe);
-        let column = self.shard.fields[field].vectors().expect("the parser checks types");
-        let mut originals = StoredVectors { evaluation: self, field, probe, buffer: Vec::new() };
-        let found = column.search(probe, among, distance_max, earlier.as_deref(), &mut originals);
-        self.distances.extend(found.iter().map(|(no, distance)| ((clause, *no), *distance)));
+        let scope = self.scope;
+        let (field, probe) = (scope.query.vectors[clause].field, &scope.query.vectors[clause].probe);
+        let column = scope.shard.fields[field].vectors().expect("the parser checks types");
+        let mut originals = StoredVectors { scope, field, probe, buffer: Vec::new() };
+        let found = column.search(probe, among, distance_max, self.memo.scan(clause), &mut originals);
+        self.figures.extend(found.iter().map(|(no, distance)| ((*no, clause), *distance)));
         found.into_iter().map(|(no, _)| no).collect()
     }
 }
 
 struct StoredVectors<'a> {
-    evaluation: &'a Evaluation<'a>,
+    scope: Scope<'a>,
     field: FieldNo,
     probe: &'a Probe,
     /// For a compressed document.
@@ -205,16 +247,28 @@ struct StoredVectors<'a> {
 }
 
 impl Originals for StoredVectors<'_> {
+    fn affords_scan(&self, cost: u64) -> bool {
+        self.scope.meter.afford(cost)
+    }
+
     fn prefetch(&self, documents: &mut dyn Iterator<Item = DocumentNo>) {
-        let keys = SmallVec::<[_; 16]>::from_iter(documents.map(|no| self.evaluation.shard.documents.key(no)));
-        keys.iter().filter_map(|key| key.key.first()).for_each(prefetch_whole);
-        self.evaluation.items.prefetch(&SmallVec::<[_; 16]>::from_iter(keys.iter().map(|key| key.hash)));
+        if self.scope.meter.may_go_on() {
+            let keys = SmallVec::<[_; 16]>::from_iter(documents.map(|no| self.scope.shard.documents.key(no)));
+            keys.iter().filter_map(|key| key.key.first()).for_each(prefetch_whole);
+            self.scope.items.prefetch(&SmallVec::<[_; 16]>::from_iter(keys.iter().map(|key| key.hash)));
+        }
     }
 
     fn distance(&mut self, no: DocumentNo) -> Option<f64> {
-        let Self { evaluation, field, probe, buffer } = self;
-        evaluation.has_time().then_some(())?;
-        match evaluation.document(no, buffer)?.values(&evaluation.shard.schema.fields[*field]) {
+        let Self { scope: Scope { shard, items, now, meter, .. }, field, probe, buffer } = self;
+        // The nearest are found among all candidates together, so no smaller attempt could follow.
+        match probe.goal() {
+            Goal::Within(_) => _ = meter.afford(shard.original_cost()),
+            Goal::Nearest { .. } => meter.spend(shard.original_cost()),
+        }
+        meter.may_go_on().then_some(())?;
+        let (item, _) = items.peek(shard.documents.key(no), *now)?;
+        match Document::of(item.read(buffer).value, shard.schema.key_type)?.values(&shard.schema.fields[*field]) {
             Ok(Values::Vectors(blobs)) => blobs.iter().map(|blob| probe.distance(blob)).reduce(f64::min),
             _ => None,
         }

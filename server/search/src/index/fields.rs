@@ -10,8 +10,8 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 pub enum Column {
-    /// Words that no query has asked for yet.
-    Deferred,
+    /// A TEXT field, whose words are [kept apart](super::words), or a TAG field with NOINDEX.
+    Nothing,
     Terms(Box<Terms>),
     Numbers(Lists<[f64; 1]>),
     /// Longitudes and latitudes.
@@ -31,7 +31,7 @@ impl FieldIndex {
     pub fn new(field: &Field) -> Self {
         let column = match &field.kind {
             FieldKind::Tag { .. } if field.is_indexed => Column::Terms(Box::default()),
-            FieldKind::Tag { .. } | FieldKind::Text { .. } => Column::Deferred,
+            FieldKind::Tag { .. } | FieldKind::Text { .. } => Column::Nothing,
             FieldKind::Numeric => Column::Numbers(Lists::default()),
             FieldKind::Geo => Column::Points(Lists::default()),
             FieldKind::Vector(spec) => Column::Vectors(Box::new(vector::Column::new(spec))),
@@ -49,7 +49,7 @@ impl FieldIndex {
 
     pub fn bytes(&self) -> usize {
         let column = match &self.column {
-            Column::Deferred => 0,
+            Column::Nothing => 0,
             Column::Terms(terms) => terms.bytes(),
             Column::Numbers(numbers) => numbers.bytes(),
             Column::Points(points) => points.bytes(),
@@ -75,13 +75,8 @@ impl FieldIndex {
         self.has_vector_lists |= strings.len() > 1 && self.vectors().is_some();
         let mut cost = 200 + 2 * strings.iter().map(|string| string.len() as u64).sum::<u64>();
         match &mut self.column {
-            Column::Deferred => {}
-            Column::Terms(terms) => {
-                let mut list = SmallVec::<[_; 8]>::new();
-                strings.iter().for_each(|it| field.terms(it, stop_words, &mut |term| list.push(terms.intern(term))));
-                terms.set(no, &mut list);
-                cost += 500 * list.len() as u64;
-            }
+            Column::Nothing => {}
+            Column::Terms(terms) => cost += terms.index(no, field, &strings, stop_words, None),
             Column::Numbers(lists) => lists.set(no, numbers.as_chunks().0),
             Column::Points(lists) => lists.set(no, numbers.as_chunks().0),
             Column::Vectors(vectors) => vectors.set(no, &strings).then_some(()).ok_or("a vector is not finite")?,
@@ -92,7 +87,7 @@ impl FieldIndex {
     pub fn swap_remove(&mut self, removed: DocumentNo, last: DocumentNo) {
         swap_remove_bit(&mut self.missing, removed, last);
         match &mut self.column {
-            Column::Deferred => {}
+            Column::Nothing => {}
             Column::Terms(terms) => terms.swap_remove(removed, last),
             Column::Numbers(lists) => lists.swap_remove(removed, last),
             Column::Points(lists) => lists.swap_remove(removed, last),

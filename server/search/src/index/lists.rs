@@ -1,13 +1,14 @@
 //! Values by document number, in memory that follows the number of documents up and down.
 
 use crate::DocumentNo;
+use hashbrown::HashTable;
+use larder_base::random::mix;
 use roaring::RoaringBitmap;
-use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
 pub const PAGE: usize = 256;
-/// An entry of a half-full B-tree, and the rounding of its allocation.
-const SPILLED_BYTES: usize = 48;
+/// The rounding of a list's allocation.
+const SPILLED_BYTES: usize = 12;
 
 /// An array that grows without being copied.
 pub struct Paged<T> {
@@ -86,31 +87,45 @@ impl<const N: usize> Element for [f64; N] {
 /// A list for each document. One of a single element takes no more than that.
 pub struct Lists<T> {
     single: Paged<T>,
-    longer: BTreeMap<DocumentNo, Box<[T]>>,
+    longer: HashTable<(DocumentNo, Box<[T]>)>,
     longer_bytes: usize,
 }
 
 impl<T: Element> Default for Lists<T> {
     fn default() -> Self {
-        Self { single: Paged::EMPTY, longer: BTreeMap::new(), longer_bytes: 0 }
+        Self { single: Paged::EMPTY, longer: HashTable::new(), longer_bytes: 0 }
     }
 }
 
 impl<T: Element> Lists<T> {
     pub fn bytes(&self) -> usize {
-        self.single.bytes() + self.longer_bytes + self.longer.len() * SPILLED_BYTES
+        self.single.bytes() + self.longer.allocation_size() + self.longer_bytes + self.longer.len() * SPILLED_BYTES
     }
 
     #[inline]
     pub fn get(&self, no: DocumentNo) -> &[T] {
         match self.single.get(no) {
             Some(only) if !only.is_none() => std::slice::from_ref(only),
-            _ => self.longer.get(&no).map_or(&[], |list| list),
+            _ => self.longer.find(mix(no.into()), |(other, _)| *other == no).map_or(&[], |(_, list)| list),
         }
     }
 
+    fn take_longer(&mut self, no: DocumentNo) -> Option<Box<[T]>> {
+        let (_, list) = self.longer.find_entry(mix(no.into()), |(other, _)| *other == no).ok()?.remove().0;
+        self.longer_bytes -= size_of_val(&*list);
+        if self.longer.len() <= self.longer.capacity() / 8 {
+            self.longer.shrink_to(2 * self.longer.len(), |(no, _)| mix((*no).into()));
+        }
+        Some(list)
+    }
+
+    fn put_longer(&mut self, no: DocumentNo, list: Box<[T]>) {
+        self.longer_bytes += size_of_val(&*list);
+        self.longer.insert_unique(mix(no.into()), (no, list), |(no, _)| mix((*no).into()));
+    }
+
     pub fn set(&mut self, no: DocumentNo, list: &[T]) {
-        self.longer_bytes -= self.longer.remove(&no).map_or(0, |old| size_of_val(&*old));
+        self.take_longer(no);
         if let [only] = list {
             (self.single.len()..=no).for_each(|_| self.single.push(T::NONE));
             return self.single[no] = *only;
@@ -119,15 +134,14 @@ impl<T: Element> Lists<T> {
             self.single[no] = T::NONE;
         }
         if !list.is_empty() {
-            self.longer_bytes += size_of_val(list);
-            self.longer.insert(no, list.into());
+            self.put_longer(no, list.into());
         }
     }
 
     pub fn swap_remove(&mut self, removed: DocumentNo, last: DocumentNo) {
         self.set(removed, &[]);
-        if let Some(list) = self.longer.remove(&last) {
-            self.longer.insert(removed, list);
+        if let Some(list) = self.take_longer(last) {
+            self.put_longer(removed, list);
         }
         if last < self.single.len() {
             self.single[removed] = self.single[last];

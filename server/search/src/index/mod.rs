@@ -4,23 +4,26 @@ mod checks;
 mod documents;
 mod evaluation;
 mod fields;
+mod judging;
 mod lists;
-mod planning;
+mod memo;
+mod meter;
 mod preparation;
 mod reader;
 mod scoring;
 mod shard;
 mod shards;
+mod snapshot;
 mod terms;
 #[cfg(test)]
 mod tests;
+mod upkeep;
+mod words;
 
 pub use checks::{accepts, is_built};
-pub use planning::{content_cost, cost};
+pub use meter::{Meter, SLICE};
 pub use preparation::{Preparation, Progress};
-pub use reader::{Matches, Reader};
+pub use reader::{Content, Inquiry, Reader, Snapshots};
 pub use scoring::Statistics;
-pub use shards::{align_words, maintain, usage};
-
-/// The work under one hold of the lock, in estimated nanoseconds.
-const SLICE: u64 = 200_000;
+pub use snapshot::{Matches, OpenSnapshot, Place, RowSaver};
+pub use upkeep::{Policy, Sacrifice, maintain, shed, usage, words_bytes};

@@ -1,85 +1,116 @@
-//! The part of a search that needs no consistent state: indexing the backlog in slices, and scanning vectors without
-//! the lock. A [`Reader`](super::Reader) gives the same results without it, but holds the lock for longer.
+//! The part of a search that needs no consistent state: indexing the backlog and judging documents in slices, and
+//! scanning vectors without the lock. A [`Reader`] gives the same results without it, but needs a longer hold.
 
-use super::evaluation::Evaluation;
-use super::planning::{Estimate, depth_of};
-use super::shard::Shard;
-use super::{SLICE, shards};
-use crate::FieldNo;
-use crate::query::Query;
-use crate::schema::Schema;
-use crate::vector::{Cutoff, Scan};
+use super::evaluation::Scope;
+use super::judging::{self, Texts};
+use super::memo::Memo;
+use super::meter::Meter;
+use super::reader::{Inquiry, Reader};
+use super::shard::{Depth, Shard};
+use crate::Result;
+use crate::vector::{Cutoff, Goal, Scan};
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
-use larder_base::search_catalog::IndexRecord;
-use larder_keyspace::Keyspace;
 use larder_keyspace::derived::View;
-use std::sync::Arc;
+use roaring::RoaringBitmap;
 
-/// Vector clauses beyond this number are left to the step, which bounds the memory of the scans.
+/// Range clauses beyond this number are not scanned in advance, which bounds the memory of the scans.
 const SCANS_MAX: usize = 8;
+/// FT.INFO waits for this many slices of a partition's build, and then reports that it is under way.
+const INFO_SLICES_MAX: u32 = 64;
 
 /// What the caller of [`Preparation::step`] does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
     /// Lets others use the partition.
-    Indexing,
+    Working,
     /// The same, and sees to it that there is memory: no write has reserved it.
     Building,
+    /// Sleeps briefly, while others build what it needs.
+    Waiting,
     /// Unlocks, and calls [`Preparation::scan`] until that is done.
     Scanning,
-    /// Reads the partition, and only then drops the preparation.
+    /// Reads the partition.
     Ready,
 }
 
+/// What comes next in a region.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Backlog,
+    Ranges,
+    Filter,
+    Done,
+}
+
+#[derive(Default)]
 pub struct Preparation {
-    record: Arc<IndexRecord>,
-    query: Option<Arc<Query>>,
+    /// Whether it judges the documents in any case. Otherwise it leaves that to the reader, since most filters are cheap.
+    is_thorough: bool,
     region: u16,
+    stage: Stage,
     /// The dirty keys and the last sweep of the region that it waits for. Later changes could keep it busy for ever.
     awaited: Option<(u64, u64)>,
+    info_slices: u32,
     /// For a query whose only vector clause is KNN: how far the next region's scan must look.
     cutoff: Option<Cutoff>,
-    scanning: Vec<(FieldNo, Scan)>,
-    scanned: Vec<(FieldNo, Scan)>,
-    /// Shards refer to these weakly, so an abandoned search leaves nothing behind.
-    kept: Vec<Arc<Scan>>,
+    /// By the position of the clause.
+    scanning: Vec<(usize, Scan)>,
+    scanned: Vec<(usize, Scan)>,
+    /// The cost of what the reader cannot do in slices.
+    pub unsliced_cost: u64,
 }
 
 impl Preparation {
-    /// `distance_max` is the one that the reader will get.
-    pub fn new(record: Arc<IndexRecord>, query: Option<Arc<Query>>, distance_max: f64) -> Self {
-        let nearest = query.as_ref().filter(|query| query.nearest.is_some() && query.vectors.len() == 1);
-        let cutoff = nearest.map(|query| Cutoff::initial(&query.vectors[0].probe, distance_max));
-        let (scanning, scanned, kept) = Default::default();
-        Self { record, query, region: 0, awaited: None, cutoff, scanning, scanned, kept }
+    /// For a search whose reader has run out of budget.
+    pub fn thorough() -> Self {
+        Self { is_thorough: true, ..Self::default() }
     }
 
-    /// Does one slice of work under the lock.
-    pub fn step(&mut self, keyspace: &mut Keyspace, now: UnixMs) -> Progress {
-        let (record, regions, mut budget) = (Arc::clone(&self.record), keyspace.regions(), SLICE);
-        let Ok(schema) = Schema::of(&record) else { return Progress::Ready };
-        let depth = depth_of(self.query.as_deref());
+    /// Does one slice of work under the lock. FT.INFO has no inquiry.
+    pub fn step(&mut self, reader: &mut Reader<'_>, inquiry: Option<Inquiry<'_>>) -> Result<Progress> {
+        let (regions, now, meter) = (reader.keyspace.regions(), reader.now, reader.meter);
         while self.region < regions && !planted(Bug::SearchSkipsDirtyKeys) {
-            let progress = shards::update(keyspace, self.region, &record, &schema, &mut |shard, items| {
-                if !self.scanned.is_empty() {
-                    return self.hand_over(shard);
-                }
-                shard.require(depth);
-                shard.catch_up(items, depth, &mut budget);
-                match () {
-                    () if shard.is_building(depth) => Progress::Building,
-                    () if shard.has_changes() && self.waits_for_changes(shard) => Progress::Indexing,
-                    () => self.begin_scans(shard, items, now, regions),
-                }
-            });
+            let progress = reader.update(self.region, &mut |shard, items| match inquiry {
+                Some(inquiry) => self.prepare(shard, items, inquiry, regions, now, meter),
+                None => Ok(self.prepare_totals(shard, items, meter)),
+            })?;
             if let Some(progress) = progress.filter(|progress| *progress != Progress::Ready) {
-                return progress;
+                return meter.check_time().map(|()| progress);
             }
-            (self.region, self.awaited) = (self.region + 1, None);
+            (self.region, self.stage, self.awaited) = (self.region + 1, Stage::Backlog, None);
             self.scanned.clear();
         }
-        Progress::Ready
+        Ok(Progress::Ready)
+    }
+
+    /// Does one slice of work without the lock. Returns whether the next step is due.
+    pub fn scan(&mut self) -> bool {
+        self.scanned.extend(self.scanning.pop_if(|(_, scan)| scan.advance()));
+        self.scanning.is_empty()
+    }
+
+    fn prepare_totals(&mut self, shard: &mut Shard, items: View<'_>, meter: &Meter) -> Progress {
+        if !shard.list_keys(items, meter) {
+            return Progress::Building;
+        }
+        let depth = if self.info_slices < INFO_SLICES_MAX { Depth::Words } else { Depth::Changes };
+        let progress = self.catch_up(shard, items, depth, meter);
+        self.info_slices += u32::from(progress == Progress::Building);
+        progress
+    }
+
+    fn catch_up(&mut self, shard: &mut Shard, items: View<'_>, depth: Depth, meter: &Meter) -> Progress {
+        shard.catch_up(items, depth, meter);
+        match () {
+            () if shard.is_building(depth) => Progress::Building,
+            () if shard.has_changes() && self.waits_for_changes(shard) => Progress::Working,
+            () => {
+                self.unsliced_cost += shard.unsettled() * shard.document_cost;
+                Progress::Ready
+            }
+        }
     }
 
     /// Each slice after the sweeps indexes at least one dirty key.
@@ -89,41 +120,125 @@ impl Preparation {
         sweeps > 0 && shard.finished_sweeps < *sweep || std::mem::replace(keys, keys.saturating_sub(1)) > 0
     }
 
-    fn begin_scans(&mut self, shard: &mut Shard, items: View<'_>, now: UnixMs, regions: u16) -> Progress {
-        let visible = shard.settled(now);
-        let Some(query) = self.query.as_ref().filter(|query| !query.vectors.is_empty()) else { return Progress::Ready };
-        // The scan of another search for the same vector may be gone by the time of this one's step.
-        self.kept.extend(query.vectors.iter().filter_map(|clause| shard.scan_for(clause.field, &clause.probe)));
-        let estimate = Estimate::of(shard, query);
-        if estimate.filter_cost > 5 * SLICE || !cfg!(test) && estimate.vector_cost() * u64::from(regions) < SLICE {
-            return Progress::Ready;
+    fn prepare(
+        &mut self,
+        shard: &mut Shard,
+        items: View<'_>,
+        inquiry: Inquiry<'_>,
+        regions: u16,
+        now: UnixMs,
+        meter: &Meter,
+    ) -> Result<Progress> {
+        if self.stage == Stage::Backlog {
+            match self.catch_up(shard, items, Depth::Keys, meter) {
+                Progress::Ready => self.stage = Stage::Ranges,
+                progress => return Ok(progress),
+            }
         }
-        let mut evaluation = Evaluation::new(shard, items, query, now, &|| false);
-        evaluation.candidates = Some(Vec::new());
-        evaluation.run(&visible, f64::INFINITY);
-        for (clause, candidates) in evaluation.candidates.into_iter().flatten().take(SCANS_MAX) {
-            let (field, probe) = (query.vectors[clause].field, &query.vectors[clause].probe);
-            let distance_max = self.cutoff.as_ref().map_or(f64::INFINITY, |cutoff| cutoff.distance);
-            let scan = shard.fields[field].vectors().map(|column| column.scan(probe, candidates, distance_max));
-            self.scanning.extend(scan.map(|scan| (field, scan)));
+        let (query, documents) = (inquiry.query, u64::from(shard.documents.len()));
+        let clauses = query.vectors.iter().filter(|_| !inquiry.counts_words);
+        let scan_cost: u64 = clauses.map(|clause| clause.probe.cost(documents)).sum();
+        let judges = !query.is_long && (self.is_thorough || scan_cost * u64::from(regions) >= meter.budget());
+        let mut progress = Progress::Ready;
+        if judges || !query.sought.is_empty() {
+            let mut memo = shard.take_memo(inquiry.owner);
+            self.hand_over(&mut memo);
+            progress = match judging::provide_texts(shard, &mut memo, items, query, inquiry.scores(), now, meter)? {
+                Texts::Unfinished => Progress::Working,
+                Texts::Awaited => Progress::Waiting,
+                Texts::Ready if judges && self.stage != Stage::Done => {
+                    let settled = shard.settled(now);
+                    self.judge(Scope { shard, items, query, now, meter }, &mut memo, &settled, inquiry, regions)?
+                }
+                Texts::Ready => Progress::Ready,
+            };
+            shard.memos.push(memo);
         }
-        if self.scanning.is_empty() { Progress::Ready } else { Progress::Scanning }
+        if progress == Progress::Ready && !inquiry.counts_words {
+            self.unsliced_cost += nearest_cost(shard, inquiry);
+        }
+        Ok(progress)
     }
 
-    /// Does one slice of work without the lock. Returns whether the next step is due.
-    pub fn scan(&mut self) -> bool {
-        self.scanned.extend(self.scanning.pop_if(|(_, scan)| scan.advance()));
-        self.scanning.is_empty()
+    fn judge(
+        &mut self,
+        scope: Scope<'_>,
+        memo: &mut Memo,
+        settled: &RoaringBitmap,
+        inquiry: Inquiry<'_>,
+        regions: u16,
+    ) -> Result<Progress> {
+        let (query, budget) = (scope.query, scope.meter.budget());
+        if !judging::expand(scope, memo) {
+            return Ok(Progress::Working);
+        } else if inquiry.counts_words {
+            return Ok(Progress::Ready);
+        }
+        let is_worth_a_scan = |clause: usize, candidates: &RoaringBitmap| {
+            query.vectors[clause].probe.cost(candidates.len()) * u64::from(regions) >= budget
+        };
+        if self.stage == Stage::Ranges {
+            self.stage = Stage::Filter;
+            let ranges = range_candidates(scope, memo, &(settled - &memo.judged))?.into_iter();
+            for (clause, candidates) in ranges.filter(|it| is_worth_a_scan(it.0, &it.1)).take(SCANS_MAX) {
+                self.begin_scan(scope, clause, candidates);
+            }
+        }
+        if self.scanning.is_empty() {
+            if !judging::judge(scope, memo, settled, inquiry.statistics)? {
+                return Ok(Progress::Working);
+            }
+            self.stage = Stage::Done;
+            let candidates = &memo.matched & settled;
+            if let Some(clause) = query.nearest.filter(|clause| is_worth_a_scan(*clause, &candidates)) {
+                if query.vectors.len() == 1 && self.cutoff.is_none() {
+                    self.cutoff = Some(Cutoff::initial(&query.vectors[clause].probe, inquiry.distance_max));
+                }
+                self.begin_scan(scope, clause, candidates);
+            }
+        }
+        Ok(if self.scanning.is_empty() { Progress::Ready } else { Progress::Scanning })
     }
 
-    fn hand_over(&mut self, shard: &mut Shard) -> Progress {
-        shard.scans.retain(|(_, scan)| scan.strong_count() > 0);
-        for (field, scan) in self.scanned.drain(..) {
+    fn begin_scan(&mut self, scope: Scope<'_>, position: usize, candidates: RoaringBitmap) {
+        let clause = &scope.query.vectors[position];
+        let distance_max = self.cutoff.as_ref().map_or(f64::INFINITY, |cutoff| cutoff.distance);
+        let column = scope.shard.fields[clause.field].vectors();
+        self.scanning.extend(column.map(|column| (position, column.scan(&clause.probe, candidates, distance_max))));
+    }
+
+    fn hand_over(&mut self, memo: &mut Memo) {
+        for (clause, scan) in self.scanned.drain(..) {
             self.cutoff.iter_mut().for_each(|cutoff| scan.tighten(cutoff));
-            let scan = Arc::new(scan);
-            shard.scans.push((field, Arc::downgrade(&scan)));
-            self.kept.push(scan);
+            memo.scans.retain(|(other, _)| *other != clause);
+            memo.scans.push((clause, scan));
         }
-        Progress::Ready
     }
+}
+
+/// The candidates of each VECTOR_RANGE clause: all documents, if the other clauses are too expensive to tell.
+fn range_candidates(scope: Scope<'_>, memo: &mut Memo, among: &RoaringBitmap) -> Result<Vec<(usize, RoaringBitmap)>> {
+    let ranges = (0..scope.query.vectors.len()).filter(|clause| Some(*clause) != scope.query.nearest);
+    if ranges.clone().next().is_none() {
+        return Ok(Vec::new());
+    }
+    let listed = judging::attempt(scope, memo, among, scope.meter.budget(), |evaluation| {
+        evaluation.candidates = Some(Vec::new());
+        evaluation.matching(&scope.query.filter, among);
+        evaluation.candidates.take()
+    })?;
+    Ok(listed.and_then(|(listed, _)| listed).unwrap_or_else(|| ranges.map(|clause| (clause, among.clone())).collect()))
+}
+
+/// The cost of the original vectors that a KNN clause reads in a shard.
+fn nearest_cost(shard: &Shard, inquiry: Inquiry<'_>) -> u64 {
+    let Some(position) = inquiry.query.nearest else { return 0 };
+    let (clause, documents) = (&inquiry.query.vectors[position], u64::from(shard.documents.len()));
+    let memo = shard.memos.iter().find(|memo| memo.is_of(inquiry.owner));
+    let read = match (memo.and_then(|memo| memo.scan(position)), clause.probe.goal()) {
+        (Some(scan), _) => scan.shortlisted(),
+        (None, Goal::Nearest { count, .. }) if !shard.fields[clause.field].has_vector_lists => count as u64,
+        (None, _) => documents,
+    };
+    read.min(documents) * shard.original_cost()
 }

@@ -1,147 +1,284 @@
 //! Reads an index in one partition at one instant.
 
-use super::evaluation::Evaluation;
-use super::fields::Column;
+use super::evaluation::Scope;
+use super::judging::{self, Texts};
 use super::lists::filtered;
-use super::planning::depth_of;
+use super::memo::{Memo, Owner};
+use super::meter::{LOOKUP_COST, Meter};
 use super::scoring::{self, Statistics};
 use super::shard::{Depth, Shard};
-use super::{SLICE, shards};
+use super::shards;
+use super::snapshot::{Holder, Indexed, OpenSnapshot, RowSaver, Snapshot};
+use crate::Result;
 use crate::document::Document;
 use crate::query::Query;
 use crate::schema::{Schema, Totals};
 use crate::vector::Goal;
-use crate::{DocumentNo, Error, FieldNo, Result};
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
 use larder_base::search_catalog::IndexRecord;
+use larder_base::search_memory::SearchMemory;
 use larder_keyspace::Keyspace;
 use larder_keyspace::derived::View;
 use roaring::RoaringBitmap;
+use std::sync::Arc;
 
-type KeyFilter<'a> = Option<&'a dyn Fn(&[u8]) -> bool>;
+pub(super) type KeyFilter<'a> = Option<&'a dyn Fn(&[u8]) -> bool>;
+type ShardVisitor<'a, T> = &'a mut dyn FnMut(Scope<'_>, &mut Memo, &RoaringBitmap) -> Result<Option<T>>;
 
+/// One hold of a partition's lock. Where a method returns `None`, the meter was spent: a
+/// [preparation](super::Preparation) should go on, and the call be repeated.
 pub struct Reader<'a> {
     pub keyspace: &'a mut Keyspace,
     pub record: &'a IndexRecord,
     pub now: UnixMs,
     /// If set, only these keys count.
     pub owns: KeyFilter<'a>,
-    pub is_overdue: &'a dyn Fn() -> bool,
+    pub meter: &'a Meter,
+    pub memory: &'a Arc<SearchMemory>,
+    /// False if there is no memory to build the index.
+    pub may_build: bool,
 }
 
-fn visible(shard: &mut Shard, items: View<'_>, now: UnixMs, owns: KeyFilter<'_>) -> RoaringBitmap {
-    let all = shard.visible(items, now);
+/// What a step asks of an index.
+#[derive(Clone, Copy)]
+pub struct Inquiry<'a> {
+    /// The search whose memos are used.
+    pub owner: &'a Owner,
+    pub query: &'a Query,
+    /// Whether it wants the statistics instead of the matches.
+    pub counts_words: bool,
+    /// Set if the matches need scores.
+    pub statistics: Option<&'a Statistics>,
+    /// KNN looks no farther.
+    pub distance_max: f64,
+}
+
+impl Inquiry<'_> {
+    pub(super) fn scores(&self) -> bool {
+        self.counts_words || self.statistics.is_some() && self.query.has_words()
+    }
+}
+
+/// The snapshots of a search, one for each region with matches. They end when this is dropped.
+#[derive(Default)]
+pub struct Snapshots {
+    owner: Owner,
+    regions: Vec<u16>,
+    pub matches: u64,
+}
+
+impl Snapshots {
+    pub fn count(&self) -> usize {
+        self.regions.len()
+    }
+}
+
+/// What a cursor finds of one of its rows.
+pub enum Content<'a> {
+    /// What the [`RowSaver`] has returned.
+    Saved(&'a [u8]),
+    /// It may have changed, if the snapshot is on another replica.
+    Current(Document<'a>),
+}
+
+fn owned(all: RoaringBitmap, shard: &Shard, owns: KeyFilter<'_>) -> RoaringBitmap {
     owns.map(|owns| filtered(&all, |no| owns(shard.documents.key(no).key))).unwrap_or(all)
 }
 
 impl Reader<'_> {
-    /// Indexes only one slice of the backlog first, and builds nothing if it is overdue.
-    pub fn totals(&mut self) -> Result<Totals> {
-        let (schema, mut totals, mut budget) = (Schema::of(self.record)?, Totals::default(), SLICE);
+    /// Works on the shard of a region. `None` if there is nothing to read.
+    pub(super) fn update<R>(
+        &mut self,
+        region: u16,
+        work: &mut dyn FnMut(&mut Shard, View<'_>) -> Result<R>,
+    ) -> Result<Option<R>> {
+        shards::update(self.keyspace, region, self.record, &Schema::of(self.record)?, self.memory, work).transpose()
+    }
+
+    /// Counts the documents that a build has not indexed yet, too, unless there is no memory to list them.
+    pub fn totals(&mut self) -> Result<Option<Totals>> {
+        let Self { now, owns, meter, may_build, .. } = *self;
+        let mut totals = Totals::default();
         for region in 0..self.keyspace.regions() {
-            shards::update(self.keyspace, region, self.record, &schema, &mut |shard, items| {
-                shard.catch_up(items, if (self.is_overdue)() { Depth::Changes } else { Depth::Keys }, &mut budget);
-                let documents = visible(shard, items, self.now, self.owns).len();
+            let is_listed = self.update(region, &mut |shard, items| {
+                let is_listed = !may_build || shard.list_keys(items, meter);
+                shard.catch_up(items, Depth::Changes, meter);
+                let documents = owned(shard.counted(items, now), shard, owns).len();
                 totals.add(&Totals { documents, ..shard.totals(items) });
-            });
+                meter.check_time().map(|()| is_listed)
+            })?;
+            if is_listed == Some(false) {
+                return Ok(None);
+            }
         }
-        Ok(totals)
+        Ok(Some(totals))
     }
 
-    /// Brings each region's shard up to date, and visits it with its visible documents.
-    fn each_shard(
-        &mut self,
-        query: &Query,
-        visit: &mut dyn FnMut(Evaluation<'_>, RoaringBitmap) -> Result<()>,
-    ) -> Result<()> {
-        let schema = Schema::of(self.record)?;
-        let depth = depth_of(Some(query));
+    /// Brings each region's shard up to date, and visits it with its visible documents. Returns the results by region.
+    fn each_shard<T>(&mut self, inquiry: Inquiry<'_>, visit: ShardVisitor<'_, T>) -> Result<Option<Vec<(u16, T)>>> {
+        let (Inquiry { owner, query, .. }, now, owns, meter) = (inquiry, self.now, self.owns, self.meter);
+        let mut results = Vec::new();
         for region in 0..self.keyspace.regions() {
-            let result = shards::update(self.keyspace, region, self.record, &schema, &mut |shard, items| {
-                shard.require(depth);
-                while shard.is_building(depth) || shard.has_changes() && !planted(Bug::SearchSkipsDirtyKeys) {
-                    if (self.is_overdue)() {
-                        return Err(Error::timeout());
+            let result = self.update(region, &mut |shard, items| {
+                while shard.is_building(Depth::Keys) || shard.has_changes() && !planted(Bug::SearchSkipsDirtyKeys) {
+                    if meter.is_spent() {
+                        return meter.check_time().map(|()| None);
                     }
-                    shard.catch_up(items, depth, &mut { SLICE });
+                    shard.catch_up(items, Depth::Keys, meter);
                 }
-                let visible = visible(shard, items, self.now, self.owns);
-                visit(Evaluation::new(shard, items, query, self.now, self.is_overdue), visible)
-            });
-            result.transpose()?;
+                let mut memo = shard.take_memo(owner);
+                let texts = judging::provide_texts(shard, &mut memo, items, query, inquiry.scores(), now, meter);
+                shard.memos.push(memo);
+                if texts? != Texts::Ready {
+                    return Ok(None);
+                }
+                let visible = owned(shard.visible(items, now), shard, owns);
+                let mut memo = shard.take_memo(owner);
+                let scope = Scope { shard, items, query, now, meter };
+                let result = match judging::expand(scope, &mut memo) {
+                    true => visit(scope, &mut memo, &visible),
+                    false => meter.check_time().map(|()| None),
+                };
+                shard.memos.push(memo);
+                result
+            })?;
+            match result {
+                Some(Some(result)) => results.push((region, result)),
+                Some(None) => return Ok(None),
+                None => {}
+            }
         }
-        Ok(())
+        Ok(Some(results))
     }
 
-    pub fn statistics(&mut self, query: &Query) -> Result<Statistics> {
-        let mut sum = Statistics::default();
-        self.each_shard(query, &mut |evaluation, visible| {
-            sum.add(&scoring::statistics(&evaluation, &query.filter, &visible));
-            evaluation.checked(())
+    pub fn statistics(&mut self, inquiry: Inquiry<'_>) -> Result<Option<Statistics>> {
+        let all = self.each_shard(inquiry, &mut |scope, memo, visible| {
+            let counted =
+                judging::attempt(scope, memo, visible, scope.meter.budget(), |it| scoring::statistics(it, visible));
+            Ok(counted?.map(|(statistics, _)| statistics))
         })?;
-        Ok(sum)
+        Ok(all.map(|all| {
+            let mut sum = Statistics::default();
+            all.iter().for_each(|(_, statistics)| sum.add(statistics));
+            sum
+        }))
     }
 
-    /// Visits the matches of each region. For KNN these are its nearest up to `distance_max`, with all ties.
-    pub fn matches(
-        &mut self,
-        query: &Query,
-        statistics: Option<&Statistics>,
-        mut distance_max: f64,
-        visit: &mut dyn FnMut(&Matches<'_>) -> Result<()>,
-    ) -> Result<()> {
-        let mut nearest = Vec::new();
-        self.each_shard(query, &mut |mut evaluation, visible| {
-            let documents = evaluation.run(&visible, distance_max);
-            let scores = statistics.map(|all| scoring::scores(&mut evaluation, &query.filter, &documents, all));
-            let matches = Matches { scores: evaluation.checked(scores.unwrap_or_default())?, evaluation, documents };
-            if let Some(clause) = query.nearest
-                && let Goal::Nearest { count: count @ 1.., .. } = query.vectors[clause].probe.goal()
-            {
-                nearest.extend(matches.documents.iter().filter_map(|no| matches.distance(clause, no)));
+    /// Finds the matches, and with a `saver` takes snapshots of them. For KNN these are each region's nearest, with all
+    /// ties.
+    pub fn find(&mut self, inquiry: Inquiry<'_>, saver: Option<Arc<dyn RowSaver>>) -> Result<Option<Snapshots>> {
+        let (mut nearest, mut distance_max) = (Vec::new(), inquiry.distance_max);
+        let found = self.each_shard(inquiry, &mut |scope, memo, visible| {
+            memo.next = 0;
+            if !judging::judge(scope, memo, visible, inquiry.statistics)? {
+                return Ok(None);
+            }
+            let matched = &memo.matched & visible;
+            let Some(clause) = scope.query.nearest.filter(|_| !matched.is_empty()) else { return Ok(Some(matched)) };
+            let Some(matched) = nearest_among(scope, memo, &matched, clause, distance_max, inquiry.statistics)? else {
+                return Ok(None);
+            };
+            if let Goal::Nearest { count: count @ 1.., .. } = scope.query.vectors[clause].probe.goal() {
+                nearest.extend(matched.iter().filter_map(|no| memo.figures.get(no, clause)));
                 if nearest.len() >= count {
                     distance_max = *nearest.select_nth_unstable_by(count - 1, f64::total_cmp).1;
                     nearest.truncate(count);
                 }
             }
-            visit(&matches)
-        })
+            Ok(Some(matched))
+        })?;
+        let (Some(found), mut snapshots, now) = (found, Snapshots::default(), self.now) else { return Ok(None) };
+        for (region, mut matched) in found.into_iter().filter(|(_, matched)| !matched.is_empty()) {
+            snapshots.matches += matched.len();
+            let Some(saver) = &saver else { continue };
+            snapshots.regions.push(region);
+            self.update(region, &mut |shard, _| {
+                let (holder, figures) =
+                    (Holder::Search(Arc::downgrade(&snapshots.owner)), shard.take_memo(inquiry.owner).figures);
+                shard.snapshots.push(Snapshot::new(
+                    holder,
+                    now,
+                    Arc::clone(saver),
+                    std::mem::take(&mut matched),
+                    figures,
+                ));
+                Ok(())
+            })?;
+        }
+        Ok(Some(snapshots))
+    }
+
+    /// Works on one of a search's snapshots. `None` if that is lost, as after a flush or a change of mode.
+    pub fn open<R>(
+        &mut self,
+        snapshots: &Snapshots,
+        position: usize,
+        work: &mut dyn FnMut(OpenSnapshot<'_>) -> Result<R>,
+    ) -> Result<Option<R>> {
+        let region = snapshots.regions[position];
+        if region >= self.keyspace.regions() {
+            return Ok(None);
+        }
+        let is_own = |it: &&mut Snapshot| matches!(&it.holder, Holder::Search(owner) if owner.as_ptr() == Arc::as_ptr(&snapshots.owner));
+        let result = self.update(region, &mut |shard, items| {
+            let indexed = Indexed { schema: &shard.schema, documents: &shard.documents, fields: &shard.fields, items };
+            shard.snapshots.iter_mut().find(is_own).map(|snapshot| work(OpenSnapshot { indexed, snapshot })).transpose()
+        });
+        result.map(Option::flatten)
+    }
+
+    /// Visits what is here of some rows of a cursor, each with its position in `keys`. The cursor's snapshots let go of
+    /// these rows, and last until `expires`.
+    pub fn fetch(
+        &mut self,
+        cursor: u64,
+        expires: UnixMs,
+        keys: &[&[u8]],
+        visit: &mut dyn FnMut(usize, Content<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let (now, meter, mut buffer) = (self.now, self.meter, Vec::new());
+        let is_own = |it: &&mut Snapshot| matches!(it.holder, Holder::Cursor { id, .. } if id == cursor);
+        for region in 0..self.keyspace.regions() {
+            meter.spend(LOOKUP_COST * (4 + keys.len() as u64) / 4);
+            self.update(region, &mut |shard, items| {
+                let mut then = now;
+                for snapshot in shard.snapshots.iter_mut().filter(is_own) {
+                    (snapshot.holder, then) = (Holder::Cursor { id: cursor, expires }, snapshot.now);
+                }
+                for (position, key) in keys.iter().map(|key| items.hashed(key)).enumerate() {
+                    // A round that was repeated has left a second snapshot.
+                    for snapshot in shard.snapshots.iter_mut().filter(is_own) {
+                        let saved = snapshot.release(key.key, shard.documents.find(key));
+                        saved.iter().try_for_each(|row| visit(position, Content::Saved(row)))?;
+                    }
+                    let document = items
+                        .stored(key, then)
+                        .and_then(|it| Document::of(it.read(&mut buffer).value, shard.schema.key_type));
+                    document.into_iter().try_for_each(|document| visit(position, Content::Current(document)))?;
+                }
+                shard.drop_abandoned(Some(now));
+                Ok(())
+            })?;
+        }
+        Ok(())
     }
 }
 
-/// The documents of one region that match a query.
-pub struct Matches<'a> {
-    evaluation: Evaluation<'a>,
-    documents: RoaringBitmap,
-    scores: Vec<(DocumentNo, f64)>,
-}
-
-impl Matches<'_> {
-    pub fn documents(&self) -> &RoaringBitmap {
-        &self.documents
+/// Selects the nearest documents, and scores them. `None` if too many vectors were not scanned in advance.
+fn nearest_among(
+    scope: Scope<'_>,
+    memo: &mut Memo,
+    matched: &RoaringBitmap,
+    clause: usize,
+    distance_max: f64,
+    statistics: Option<&Statistics>,
+) -> Result<Option<RoaringBitmap>> {
+    let (none, budget) = (RoaringBitmap::new(), scope.meter.budget());
+    let found = judging::attempt(scope, memo, &none, budget, |it| it.by_distance(clause, matched, distance_max))?;
+    let Some((found, _)) = found else { return Ok(None) };
+    if let Some(statistics) = statistics {
+        judging::attempt(scope, memo, &found, u64::MAX, |it| scoring::score(it, &found, statistics))?;
     }
-
-    pub fn key(&self, no: DocumentNo) -> &[u8] {
-        self.evaluation.shard.documents.key(no).key
-    }
-
-    /// The first value of a NUMERIC field.
-    pub fn number(&self, field: FieldNo, no: DocumentNo) -> Option<f64> {
-        let Column::Numbers(numbers) = &self.evaluation.shard.fields[field].column else { return None };
-        numbers.get(no).first().map(|[number]| *number)
-    }
-
-    pub fn score(&self, no: DocumentNo) -> f64 {
-        let found = self.scores.binary_search_by_key(&no, |(no, _)| *no);
-        found.map_or(1.0, |at| self.scores[at].1) * self.evaluation.shard.schema.score
-    }
-
-    pub fn distance(&self, clause: usize, no: DocumentNo) -> Option<f64> {
-        self.evaluation.distances.get(&(clause, no)).copied()
-    }
-
-    pub fn document<'b>(&'b self, no: DocumentNo, buffer: &'b mut Vec<u8>) -> Option<Document<'b>> {
-        self.evaluation.document(no, buffer)
-    }
+    Ok(Some(found))
 }

@@ -1,14 +1,17 @@
 //! Okapi BM25, with counts of the whole cluster, so that a score does not depend on where its key is.
 
-use super::evaluation::{Evaluation, operands};
-use super::terms::Terms;
+use super::evaluation::{Evaluation, Scope};
+use super::memo::SCORE;
+use super::words::Lengths;
 use crate::query::{Filter, Pattern};
-use crate::schema::{FieldKind, Schema};
+use crate::schema::FieldKind;
 use crate::{DocumentNo, FieldNo};
 use roaring::RoaringBitmap;
 
 const K1: f64 = 1.2;
 const B: f64 = 0.75;
+/// The cost of storing a score.
+const FIGURE_COST: u64 = 100;
 
 /// What scores need to know about all documents.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -30,58 +33,44 @@ impl Statistics {
 }
 
 /// The words that score, each with its fields and alternatives.
-pub fn words(filter: &Filter) -> Vec<(&[FieldNo], &[Pattern])> {
+fn words(filter: &Filter) -> Vec<(&[FieldNo], &[Pattern])> {
     match filter {
         Filter::Not(_) => Vec::new(),
         Filter::Word { fields, pattern } => vec![(fields, std::slice::from_ref(pattern))],
         Filter::Phrase { fields, phrase } => phrase.words.iter().map(|word| (&**fields, &**word)).collect(),
-        _ => operands(filter).iter().flat_map(words).collect(),
+        _ => filter.operands().iter().flat_map(words).collect(),
     }
 }
 
-fn text_fields(schema: &Schema) -> impl Iterator<Item = FieldNo> {
-    let fields = schema.fields.iter().enumerate();
-    fields.filter(|(_, field)| field.is_indexed && matches!(field.kind, FieldKind::Text { .. })).map(|(no, _)| no)
+fn lengths<'a>(scope: Scope<'a>) -> &'a Lengths {
+    scope.shard.words.lengths.as_ref().expect("a query that scores has begun them")
 }
 
-fn texts<'a>(evaluation: &Evaluation<'a>) -> Vec<&'a Terms> {
-    text_fields(&evaluation.shard.schema).filter_map(|field| evaluation.shard.fields[field].terms()).collect()
-}
-
-fn length(texts: &[&Terms], no: DocumentNo) -> u64 {
-    texts.iter().map(|terms| terms.of_document(no).len() as u64).sum()
-}
-
-pub fn statistics(evaluation: &Evaluation<'_>, filter: &Filter, visible: &RoaringBitmap) -> Statistics {
-    let texts = texts(evaluation);
-    let hidden: u64 = (evaluation.shard.documents.all() - visible).iter().map(|no| length(&texts, no)).sum();
+pub fn statistics(evaluation: &Evaluation<'_>, visible: &RoaringBitmap) -> Statistics {
+    let (scope, lengths) = (evaluation.scope, lengths(evaluation.scope));
+    let hidden: u64 = (scope.shard.documents.all() - visible).iter().map(|no| lengths.of(no)).sum();
     let frequency = |(fields, word)| evaluation.containing(fields, word).intersection_len(visible);
     Statistics {
         documents: visible.len(),
-        length: texts.iter().map(|terms| terms.occurrences()).sum::<u64>() - hidden,
-        frequencies: words(filter).into_iter().map(frequency).collect(),
+        length: lengths.sum - hidden,
+        frequencies: words(&scope.query.filter).into_iter().map(frequency).collect(),
     }
 }
 
-/// The scores of the matches of a filter, in their order; none if it has no words.
-pub fn scores(
-    evaluation: &mut Evaluation<'_>,
-    filter: &Filter,
-    matches: &RoaringBitmap,
-    statistics: &Statistics,
-) -> Vec<(DocumentNo, f64)> {
-    if words(filter).is_empty() {
-        return Vec::new();
+/// Adds the scores of these matches to the figures, if the query has words.
+pub fn score(evaluation: &mut Evaluation<'_>, matches: &RoaringBitmap, statistics: &Statistics) {
+    let Scope { query, meter, .. } = evaluation.scope;
+    if query.has_words() && meter.afford(matches.len() * FIGURE_COST) {
+        let scores = matches.iter().map(|no| (no, 0.0)).collect();
+        let mut scorer = Scorer { evaluation, statistics, word: 0, scores };
+        scorer.add(&query.filter, matches, 1.0);
+        let scores = scorer.scores;
+        evaluation.figures.extend(scores.into_iter().map(|(no, score)| ((no, SCORE), score)));
     }
-    let scores = matches.iter().map(|no| (no, 0.0)).collect();
-    let mut scorer = Scorer { texts: texts(evaluation), evaluation, statistics, word: 0, scores };
-    scorer.add(filter, matches, 1.0);
-    scorer.scores
 }
 
 struct Scorer<'a, 'b> {
     evaluation: &'a mut Evaluation<'b>,
-    texts: Vec<&'b Terms>,
     statistics: &'a Statistics,
     /// The position of the next word in [`words`].
     word: usize,
@@ -95,7 +84,7 @@ impl Scorer<'_, '_> {
             Filter::And(all) => all.iter().for_each(|one| self.add(one, matches, weight)),
             Filter::Weighted(factor, one) => self.add(one, matches, weight * factor),
             Filter::Or(_) | Filter::Optional(_) => {
-                for one in operands(filter).iter().filter(|one| !words(one).is_empty()) {
+                for one in filter.operands().iter().filter(|one| !words(one).is_empty()) {
                     let matches = self.evaluation.matching(one, matches);
                     self.add(one, &matches, weight);
                 }
@@ -111,27 +100,24 @@ impl Scorer<'_, '_> {
         let rarity = libm::log(1.0 + (all - having + 0.5) / (having + 0.5));
         let average_length = self.statistics.length.max(1) as f64 / all;
         self.word += 1;
-        let fields = Vec::from_iter(fields.iter().filter_map(|no| match evaluation.shard.schema.fields[*no].kind {
+        let Scope { shard, meter, .. } = evaluation.scope;
+        let fields = Vec::from_iter(fields.iter().filter_map(|no| match shard.schema.fields[*no].kind {
             FieldKind::Text { weight, .. } => Some((evaluation.terms(*no), evaluation.expand(*no, word), weight)),
             _ => None,
         }));
-        let mut scores = self.scores.iter_mut();
-        for no in matches.iter().take_while(|_| evaluation.has_time()) {
-            let counts = fields.iter().map(|(terms, wanted, weight)| weight * common(terms.of_document(no), wanted));
+        let cost: u64 = fields.iter().map(|(terms, ..)| terms.list_cost(shard.documents.len())).sum();
+        if !meter.afford(matches.len() * cost) {
+            return;
+        }
+        let (lengths, mut scores) = (lengths(evaluation.scope), self.scores.iter_mut());
+        for no in matches {
+            let counts =
+                fields.iter().map(|(terms, wanted, weight)| weight * wanted.tails(terms.list(no)).count() as f64);
             let count: f64 = counts.sum();
-            let damping = K1 * (1.0 - B + B * length(&self.texts, no) as f64 / average_length);
+            let damping = K1 * (1.0 - B + B * lengths.of(no) as f64 / average_length);
             if let Some((_, score)) = scores.find(|(other, _)| *other == no) {
                 *score += weight * rarity * count * (K1 + 1.0) / (count + damping);
             }
         }
-    }
-}
-
-/// How many of a document's terms are wanted. Both lists are sorted.
-fn common(terms: &[u32], wanted: &[u32]) -> f64 {
-    let count = |term: &u32| terms.partition_point(|it| it <= term) - terms.partition_point(|it| it < term);
-    match wanted.len() < terms.len() {
-        true => wanted.iter().map(count).sum::<usize>() as f64,
-        false => terms.iter().filter(|term| wanted.binary_search(term).is_ok()).count() as f64,
     }
 }

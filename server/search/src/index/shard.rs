@@ -3,27 +3,29 @@
 //! Documents are indexed as if nothing had expired. Only a search applies the time, so clocks may differ or step back.
 
 use super::documents::Documents;
-use super::fields::{Column, FieldIndex};
+use super::fields::FieldIndex;
 use super::lists::{set_bit, swap_remove_bit};
+use super::memo::{Memo, Owner};
+use super::meter::{LOOKUP_COST, Meter};
+use super::snapshot::{Indexed, Snapshot};
 use super::terms::Terms;
+use super::words::{Standing, Text, Words};
+use crate::DocumentNo;
 use crate::document::Document;
 use crate::schema::{FieldKind, KeyType, Schema, Totals};
-use crate::vector::{Probe, Scan};
-use crate::{DocumentNo, FieldNo};
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
+use larder_base::search_memory::SearchCharge;
 use larder_keyspace::HashedKey;
 use larder_keyspace::collections::CollectionKind;
 use larder_keyspace::derived::View;
 use roaring::RoaringBitmap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 /// A time before every deadline, at which invalidations apply.
 const BEFORE_EXPIRY: UnixMs = 1;
 /// Beyond this many dirty keys, a write indexes one.
 pub const DIRTY_MAX: u64 = if cfg!(test) { 8 } else { 256 };
-/// The cost of looking a key up.
-pub const LOOKUP_COST: u64 = 300;
 /// How much of a key is kept for FT.INFO.
 const FAILED_KEY_BYTES_MAX: usize = 256;
 
@@ -34,7 +36,7 @@ pub enum Depth {
     Changes,
     /// The keys from before the shard was begun.
     Keys,
-    /// The words from before a query first asked for any.
+    /// The words of the TEXT fields that have an index.
     Words,
 }
 
@@ -47,8 +49,6 @@ struct Marks {
     found: RoaringBitmap,
     /// Dirty or found, and never indexed.
     new: RoaringBitmap,
-    /// Indexed without their words.
-    unfilled: RoaringBitmap,
     /// Left out for a malformed value.
     failed: RoaringBitmap,
     /// Hashes whose fields have deadlines.
@@ -62,10 +62,10 @@ pub struct Shard {
     pub schema: Arc<Schema>,
     pub documents: Documents,
     pub fields: Vec<FieldIndex>,
+    pub words: Words,
     marks: Marks,
     /// Where the search for existing keys continues.
     pub build_cursor: Option<u64>,
-    has_words: bool,
     /// Dirty documents take turns from here, so that a hot one holds up no other.
     next_dirty: DocumentNo,
     /// At most two passes over the documents, from the last to the first, that remove invalidated ones: each with a
@@ -75,14 +75,13 @@ pub struct Shard {
     last_failure: Option<(Vec<u8>, String)>,
     /// A moving average of what it costs to index a document.
     pub document_cost: u64,
-    /// The size of the largest document. It decays as the documents are replaced.
-    pub document_bytes: u64,
-    /// What preparations have scanned for their searches.
-    pub scans: Vec<(FieldNo, Weak<Scan>)>,
+    pub memos: Vec<Memo>,
+    pub snapshots: Vec<Snapshot>,
+    pub charge: SearchCharge,
 }
 
 impl Shard {
-    pub fn new(id: u64, schema: Arc<Schema>) -> Self {
+    pub fn new(id: u64, schema: Arc<Schema>, charge: SearchCharge) -> Self {
         Self {
             id,
             fields: schema.fields.iter().map(FieldIndex::new).collect(),
@@ -90,14 +89,15 @@ impl Shard {
             documents: Documents::EMPTY,
             marks: Marks::default(),
             build_cursor: Some(0),
-            has_words: false,
+            words: Words::default(),
             next_dirty: 0,
             sweeps: Vec::new(),
             finished_sweeps: 0,
             last_failure: None,
             document_cost: 10_000,
-            document_bytes: 0,
-            scans: Vec::new(),
+            memos: Vec::new(),
+            snapshots: Vec::new(),
+            charge,
         }
     }
 
@@ -108,38 +108,65 @@ impl Shard {
         }
     }
 
-    /// Includes the vectors that new documents are about to add.
+    /// The memory that is data. It includes the vectors that new documents are about to add.
     pub fn bytes(&self) -> usize {
         let new = self.marks.new.len() as usize;
         let fields = self.fields.iter().zip(&self.schema.fields).map(|(index, field)| match &field.kind {
             FieldKind::Vector(spec) => index.bytes() + new * spec.row_bytes(),
             _ => index.bytes(),
         });
-        size_of::<Self>() + self.documents.bytes() + fields.sum::<usize>()
+        size_of::<Self>() + self.documents.bytes() + fields.sum::<usize>() + self.words.bytes(&[Standing::Permanent])
+    }
+
+    /// Brings the count of its working memory up to date.
+    pub fn recharge(&mut self) {
+        let readers = self.words.bytes(&[Standing::Scan]) + self.snapshots.iter().map(Snapshot::bytes).sum::<usize>();
+        self.charge.set(self.words.bytes(&[Standing::Unused, Standing::Used]), readers);
     }
 
     pub fn totals(&self, items: View<'_>) -> Totals {
-        let terms = || self.fields.iter().filter_map(FieldIndex::terms);
+        let texts = || self.words.texts.iter().filter(|text| text.is_whole()).map(|text| &text.terms);
+        let terms = || self.fields.iter().filter_map(FieldIndex::terms).chain(texts());
         let failures = self.marks.failed.len();
         Totals {
             documents: u64::from(self.documents.len()) - failures,
             failures,
             terms: terms().map(Terms::count).sum(),
             records: terms().map(Terms::occurrences).sum(),
-            bytes: self.bytes() as u64,
+            bytes: (self.bytes() + self.words.bytes(&[Standing::Unused, Standing::Used])) as u64,
             vector_bytes: self.fields.iter().filter_map(FieldIndex::vectors).map(|it| it.bytes() as u64).sum(),
-            backlog: if items.count() == 0 { 0 } else { self.backlog(items, Depth::Words) },
+            backlog: if items.count() == 0 { 0 } else { self.backlog(items) },
             last_failure: self.last_failure.clone().filter(|_| failures > 0),
         }
     }
 
-    pub fn scan_for(&self, field: FieldNo, probe: &Probe) -> Option<Arc<Scan>> {
-        let scans = self.scans.iter().rev().filter(|(other, _)| *other == field);
-        scans.filter_map(|(_, scan)| scan.upgrade()).find(|scan| scan.is_for(probe))
+    /// The cost of reading a vector from its document.
+    pub fn original_cost(&self) -> u64 {
+        self.document_cost / if self.schema.key_type == KeyType::Hash { 3 } else { 1 }
+    }
+
+    /// Forgets the searches and cursors that have ended.
+    pub fn drop_abandoned(&mut self, now: Option<UnixMs>) {
+        self.memos.retain(|memo| !memo.is_abandoned());
+        self.snapshots.retain(|snapshot| !snapshot.is_abandoned(now));
+    }
+
+    /// Takes the memo of a search, or a new one. It must be put back before a document changes.
+    pub fn take_memo(&mut self, owner: &Owner) -> Memo {
+        self.drop_abandoned(None);
+        let at = self.memos.iter().position(|memo| memo.is_of(owner));
+        at.map_or_else(|| Memo::new(owner), |at| self.memos.swap_remove(at))
+    }
+
+    /// Has the snapshots save a document, before it or its entries change.
+    pub fn preserve(&mut self, items: View<'_>, no: DocumentNo) {
+        let indexed = Indexed { schema: &self.schema, documents: &self.documents, fields: &self.fields, items };
+        self.snapshots.retain_mut(|it| !it.is_abandoned(None) && (!it.needs(no) || it.save(indexed, no)));
     }
 
     /// Notes a change of a key under the prefixes.
     pub fn note_change(&mut self, items: View<'_>, key: HashedKey<'_>, kind: Option<CollectionKind>) {
+        self.drop_abandoned(None);
         if kind != Some(self.kind()) {
             return self.documents.find(key).into_iter().for_each(|no| self.remove(no));
         }
@@ -163,26 +190,9 @@ impl Shard {
         }
     }
 
-    /// Begins to index the TEXT fields, if that is needed. The length of a document takes all of them.
-    pub fn require(&mut self, depth: Depth) {
-        if depth < Depth::Words || std::mem::replace(&mut self.has_words, true) {
-            return;
-        }
-        for (index, field) in self.fields.iter_mut().zip(&self.schema.fields).filter(|(_, field)| field.is_indexed) {
-            if let FieldKind::Text { stems, .. } = field.kind {
-                index.column = Column::Terms(Box::new(Terms::new(stems)));
-            }
-        }
-        self.marks.unfilled = self.documents.all();
-    }
-
     pub fn is_building(&self, depth: Depth) -> bool {
         depth >= Depth::Keys && (self.build_cursor.is_some() || !self.marks.found.is_empty())
-            || depth == Depth::Words && !self.marks.unfilled.is_empty()
-    }
-
-    pub fn is_built(&self, depth: Depth) -> bool {
-        !self.is_building(depth) && (self.has_words || depth < Depth::Words)
+            || depth == Depth::Words && self.words.unfilled().any(|set| !set.is_empty())
     }
 
     /// The number of dirty documents, and of sweeps.
@@ -195,27 +205,54 @@ impl Shard {
     }
 
     /// About how many documents' worth of work is left; 0 only if there is none.
-    pub fn backlog(&self, items: View<'_>, depth: Depth) -> u64 {
+    pub fn backlog(&self, items: View<'_>) -> u64 {
         let unseen = self.build_cursor.map_or(0, |at| 1 + (((!at >> 32) * items.count() as u64) >> 32));
         let unswept: u64 = self.sweeps.iter().map(|(_, left)| 1 + u64::from(self.documents.len().min(*left))).sum();
-        let unfilled = if depth == Depth::Words { self.marks.unfilled.len() } else { 0 };
+        let unfilled = self.words.unfilled().map(RoaringBitmap::len).max().unwrap_or(0);
         unseen + unswept + self.marks.dirty.len() + self.marks.found.len() + unfilled
     }
 
-    /// Works off the backlog, until the budget is spent. A build goes first, since writers bound the dirty keys.
-    pub fn catch_up(&mut self, items: View<'_>, depth: Depth, budget: &mut u64) {
-        while *budget > 0 {
-            let cost = match (self.is_building(depth), self.marks.found.min(), self.build_cursor) {
+    /// Works off the backlog, until the meter is spent. Dirty keys go last, since writers bound their number.
+    pub fn catch_up(&mut self, items: View<'_>, depth: Depth, meter: &Meter) {
+        while !meter.is_spent() {
+            let cost = match (depth >= Depth::Keys, self.marks.found.min(), self.build_cursor) {
+                (true, Some(no), _) => self.index(items, no),
                 (true, None, Some(from)) => self.build(items, from),
-                (true, found, _) => found.or(self.marks.unfilled.min()).map_or(0, |no| self.index(items, no)),
                 _ if !self.sweeps.is_empty() => self.sweep(items),
+                _ if self.is_building(depth) => {
+                    let first = self.words.unfilled().filter_map(RoaringBitmap::min).min();
+                    first.map_or(0, |no| self.fill(items, no, &Text::is_whole, true))
+                }
                 _ => match self.take_turn() {
                     Some(no) => self.index(items, no),
                     None => return,
                 },
             };
-            *budget = budget.saturating_sub(cost);
+            meter.spend(cost);
         }
+    }
+
+    /// Finds the keys from before the shard was begun, without indexing them. Returns whether it has all.
+    pub fn list_keys(&mut self, items: View<'_>, meter: &Meter) -> bool {
+        while let Some(from) = self.build_cursor.filter(|_| !meter.is_spent()) {
+            meter.spend(self.build(items, from));
+        }
+        self.build_cursor.is_none()
+    }
+
+    /// [`Words::fill`] for a document as it is stored.
+    pub fn fill(
+        &mut self,
+        items: View<'_>,
+        no: DocumentNo,
+        is_selected: &dyn Fn(&Text) -> bool,
+        with_length: bool,
+    ) -> u64 {
+        let (item, mut buffer) = (items.stored(self.documents.key(no), BEFORE_EXPIRY), Vec::new());
+        let document = item.and_then(|item| Document::of(item.read(&mut buffer).value, self.schema.key_type));
+        let cost =
+            document.map_or(0, Document::cost) + self.words.fill(no, document, &self.schema, is_selected, with_length);
+        LOOKUP_COST + cost + 2 * buffer.len() as u64
     }
 
     fn take_turn(&mut self) -> Option<DocumentNo> {
@@ -254,6 +291,7 @@ impl Shard {
             None => LOOKUP_COST / 8,
             Some(Some(_)) => LOOKUP_COST,
             Some(None) => {
+                self.preserve(items, no);
                 self.remove(no);
                 self.document_cost
             }
@@ -268,32 +306,40 @@ impl Shard {
 
     fn remove(&mut self, no: DocumentNo) {
         self.documents.swap_remove(no);
-        let (last, Marks { dirty, found, new, unfilled, failed, timed, reduced }) =
-            (self.documents.len(), &mut self.marks);
-        [dirty, found, new, unfilled, failed, timed, reduced]
-            .into_iter()
-            .for_each(|set| swap_remove_bit(set, no, last));
+        let (last, Marks { dirty, found, new, failed, timed, reduced }) = (self.documents.len(), &mut self.marks);
+        [dirty, found, new, failed, timed, reduced].into_iter().for_each(|set| swap_remove_bit(set, no, last));
         self.fields.iter_mut().for_each(|field| field.swap_remove(no, last));
+        self.words.swap_remove(no, last);
+        for memo in &mut self.memos {
+            memo.forget(no);
+            memo.forget(last);
+        }
+        debug_assert!(planted(Bug::SearchReadsLaterRows) || !self.snapshots.iter().any(|it| it.needs(no)));
+        self.snapshots.retain(|snapshot| !snapshot.needs(no));
+        self.snapshots.iter_mut().for_each(|snapshot| snapshot.swap_remove(no, last));
     }
 
-    /// Brings a document up to date, and returns what that has cost.
+    /// Brings a document up to date, and returns what that has cost. A build leaves the words for later.
     fn index(&mut self, items: View<'_>, no: DocumentNo) -> u64 {
-        let Marks { dirty, found, new, unfilled, reduced, failed, .. } = &mut self.marks;
-        unfilled.remove(no);
-        found.remove(no);
-        let has_changed = dirty.remove(no) | new.remove(no) | reduced.remove(no) | failed.contains(no);
-        let Some(cost) = self.read(items, no, BEFORE_EXPIRY, has_changed) else {
+        let Marks { dirty, found, new, reduced, .. } = &mut self.marks;
+        let with_words = !found.remove(no);
+        [dirty, new, reduced].into_iter().for_each(|set| _ = set.remove(no));
+        let Some(cost) = self.read(items, no, BEFORE_EXPIRY, with_words) else {
+            self.preserve(items, no);
             self.remove(no);
             return self.document_cost;
         };
         self.document_cost = (7 * self.document_cost + cost) / 8;
-        let decayed = self.document_bytes - self.document_bytes / u64::from(self.documents.len());
-        self.document_bytes = decayed.max(items.item_bytes(self.documents.key(no)) as u64);
         cost
     }
 
-    /// Indexes a document as it is at `now`: all of it, or only its terms. `None` if it is invisible.
-    fn read(&mut self, items: View<'_>, no: DocumentNo, now: UnixMs, is_whole: bool) -> Option<u64> {
+    /// Indexes a document as it is at `now`. `None` if it is invisible.
+    fn read(&mut self, items: View<'_>, no: DocumentNo, now: UnixMs, with_words: bool) -> Option<u64> {
+        // Its entries may change although the item has not.
+        if self.marks.timed.contains(no) {
+            self.preserve(items, no);
+        }
+        self.memos.iter_mut().for_each(|memo| memo.forget(no));
         let (item, field_deadline) = items.peek(self.documents.key(no), now)?;
         let mut buffer = Vec::new();
         let document = Document::of(item.read(&mut buffer).value, self.schema.key_type)?;
@@ -301,8 +347,7 @@ impl Shard {
         set_bit(&mut self.marks.timed, no, field_deadline.is_some());
         self.marks.failed.remove(no);
         let mut cost = LOOKUP_COST + if item.is_measured_in_bytes() { 5 * item.length() as u64 } else { 0 };
-        let fields = self.fields.iter_mut().zip(&self.schema.fields);
-        for (index, field) in fields.filter(|(index, _)| is_whole || index.terms().is_some()) {
+        for (index, field) in self.fields.iter_mut().zip(&self.schema.fields) {
             match document.values(field).and_then(|values| index.set(no, field, &values, &self.schema.stop_words)) {
                 Ok(more) => cost += more,
                 Err(why) => {
@@ -311,6 +356,10 @@ impl Shard {
                     self.marks.failed.insert(no);
                 }
             }
+        }
+        self.words.note_change(no);
+        if with_words && (now != BEFORE_EXPIRY || self.words.texts.iter().any(Text::is_eager)) {
+            cost += self.words.fill(no, Some(document), &self.schema, &Text::is_eager, true);
         }
         Some(cost + 2 * buffer.len() as u64)
     }
@@ -339,5 +388,10 @@ impl Shard {
             set_bit(&mut expired, no, self.read(items, no, now, true).is_none());
         }
         self.documents.all() - expired - &self.marks.failed - &self.marks.new
+    }
+
+    /// The same with the documents that were never indexed, and may turn out to be malformed.
+    pub fn counted(&mut self, items: View<'_>, now: UnixMs) -> RoaringBitmap {
+        self.visible(items, now) | &self.marks.new
     }
 }

@@ -1,27 +1,25 @@
 //! The shards of one database in one region, as the keyspace knows them.
 
-use super::SLICE;
-use super::shard::{Depth, Shard};
-use crate::schema::{Schema, Totals};
-use larder_base::ids::DatabaseNo;
+use super::shard::Shard;
+use crate::schema::Schema;
+use larder_base::planted::{Bug, planted};
 use larder_base::search_catalog::{Catalog, IndexRecord};
+use larder_base::search_memory::{SearchCharge, SearchMemory};
 use larder_keyspace::collections::CollectionKind;
 use larder_keyspace::derived::{self, Derived, View};
-use larder_keyspace::{Keyspace, reclaim};
+use larder_keyspace::{HashedKey, Keyspace, reclaim};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The cost of beginning a shard.
-const BEGIN_COST: u64 = 2000;
-
 #[derive(Default)]
 pub struct Shards {
     /// Sorted by id.
-    list: Vec<Shard>,
+    pub list: Vec<Shard>,
     /// The prefixes of all shards by their lengths, each with its id, sorted.
     prefixes: BTreeMap<usize, Vec<(Vec<u8>, u64)>>,
     bytes: usize,
+    snapshots: usize,
 }
 
 impl Shards {
@@ -35,6 +33,7 @@ impl Shards {
             alike.insert(alike.partition_point(|other| *other < entry), entry);
         }
         self.bytes += shard.bytes();
+        self.snapshots += shard.snapshots.len();
         self.list.insert(at, shard);
     }
 
@@ -69,10 +68,14 @@ impl Shards {
         self.list.iter_mut().filter(|shard| shard.build_cursor == start).for_each(|shard| shard.build_cursor = end);
     }
 
-    fn change<R>(&mut self, at: usize, work: impl FnOnce(&mut Shard) -> R) -> R {
-        self.bytes -= self.list[at].bytes();
-        let result = work(&mut self.list[at]);
-        self.bytes += self.list[at].bytes();
+    pub fn change<R>(&mut self, at: usize, work: impl FnOnce(&mut Shard) -> R) -> R {
+        let shard = &mut self.list[at];
+        self.bytes -= shard.bytes();
+        self.snapshots -= shard.snapshots.len();
+        let result = work(shard);
+        self.bytes += shard.bytes();
+        self.snapshots += shard.snapshots.len();
+        shard.recharge();
         result
     }
 }
@@ -81,6 +84,16 @@ impl Derived for Shards {
     fn note_change(&mut self, items: View<'_>, key: &[u8], kind: Option<CollectionKind>) {
         for at in self.covering(key) {
             self.change(at, |shard| shard.note_change(items, items.hashed(key), kind));
+        }
+    }
+
+    fn has_readers(&self) -> bool {
+        self.snapshots > 0 && !planted(Bug::SearchReadsLaterRows)
+    }
+
+    fn before_change(&mut self, items: View<'_>, key: HashedKey<'_>) {
+        for at in self.covering(key.key) {
+            self.change(at, |shard| shard.documents.find(key).into_iter().for_each(|no| shard.preserve(items, no)));
         }
     }
 
@@ -98,26 +111,27 @@ impl Derived for Shards {
     }
 }
 
-/// The items of an index's database in a region, unless there are none, and its shard if that is begun.
+/// The items of an index's database in a region, and its shard if that is begun. `None` if there is nothing to read.
 pub fn find<'a>(keyspace: &'a Keyspace, region: u16, record: &IndexRecord) -> Option<(View<'a>, Option<&'a Shard>)> {
     let (_, items, shards) = derived::databases::<Shards>(keyspace, region).find(|(no, ..)| *no == record.database)?;
     let shard = shards.and_then(|shards| Some(&shards.list[shards.position(record.id).ok()?]));
-    (items.count() > 0).then_some((items, shard))
+    (items.count() > 0 || shard.is_some_and(|shard| !shard.snapshots.is_empty())).then_some((items, shard))
 }
 
-/// Works on a shard, which this begins if necessary. `None` if its database has no items in the region.
+/// Works on a shard, which this begins if necessary. `None` if there is nothing to read in the region.
 pub fn update<R>(
     keyspace: &mut Keyspace,
     region: u16,
     record: &IndexRecord,
     schema: &Arc<Schema>,
+    memory: &Arc<SearchMemory>,
     work: &mut dyn FnMut(&mut Shard, View<'_>) -> R,
 ) -> Option<R> {
     find(keyspace, region, record)?;
     derived::update(keyspace, region, record.database, |slot, items| {
         let shards = slot.attach::<Shards>(&schema.prefixes);
         let at = shards.position(record.id).unwrap_or_else(|at| {
-            shards.add(at, Shard::new(record.id, Arc::clone(schema)));
+            shards.add(at, Shard::new(record.id, Arc::clone(schema), SearchCharge::to(memory)));
             at
         });
         let start = shards.list[at].build_cursor;
@@ -128,7 +142,7 @@ pub fn update<R>(
 }
 
 /// Drops the shards of indexes that are gone, or that SWAPDB has taken to another database.
-fn drop_obsolete(keyspace: &mut Keyspace, region: u16, catalog: &Catalog) {
+pub fn drop_obsolete(keyspace: &mut Keyspace, region: u16, catalog: &Catalog) {
     let is_obsolete = |database, shard: &Shard| catalog.by_id(shard.id).is_none_or(|it| it.database != database);
     let affected = derived::databases::<Shards>(keyspace, region)
         .filter_map(|(no, _, shards)| shards?.list.iter().any(|shard| is_obsolete(no, shard)).then_some(no));
@@ -142,73 +156,4 @@ fn drop_obsolete(keyspace: &mut Keyspace, region: u16, catalog: &Catalog) {
             }
         });
     }
-}
-
-/// Does one slice of background work: begins and drops shards, and indexes keys. Returns whether more may be left.
-/// Nothing is built in the databases that are `full`.
-pub fn maintain(keyspace: &mut Keyspace, catalog: &Catalog, full: &[DatabaseNo]) -> bool {
-    let (mut budget, mut due) = (SLICE, Vec::new());
-    for region in 0..keyspace.regions() {
-        drop_obsolete(keyspace, region, catalog);
-        for record in catalog.iter() {
-            let depth = if full.contains(&record.database) { Depth::Changes } else { Depth::Words };
-            // Shards are begun before any is built, so that they share the scan. Changes may never end.
-            let rank = match find(keyspace, region, record) {
-                Some((_, None)) if depth > Depth::Changes => 0,
-                Some((_, Some(shard))) if shard.is_building(depth) => 1,
-                Some((_, Some(shard))) if shard.has_changes() => 2,
-                _ => continue,
-            };
-            due.push((rank, region, record, depth));
-        }
-        if due.iter().any(|(rank, ..)| *rank == 1) {
-            break;
-        }
-    }
-    due.sort_by_key(|(rank, ..)| *rank);
-    let mut has_more = false;
-    for (rank, region, record, depth) in due {
-        let Ok(schema) = Schema::of(record) else { continue };
-        update(keyspace, region, record, &schema, &mut |shard, items| match rank {
-            0 => budget = budget.saturating_sub(BEGIN_COST),
-            _ => shard.catch_up(items, depth, &mut budget),
-        });
-        if budget == 0 {
-            return true;
-        }
-        has_more |= rank < 2;
-    }
-    has_more
-}
-
-/// Begins to index the TEXT fields that are in use according to the catalog, except in `full` databases. Returns the
-/// indexes whose TEXT fields a query has used here, and which the catalog lacks.
-pub fn align_words(keyspace: &mut Keyspace, catalog: &Catalog, full: &[DatabaseNo]) -> Vec<u64> {
-    let mut unrecorded = Vec::new();
-    for record in catalog.iter().filter(|record| !full.contains(&record.database)) {
-        for region in 0..keyspace.regions() {
-            let Some((_, Some(shard))) = find(keyspace, region, record) else { continue };
-            match (shard.is_built(Depth::Words), catalog.indexes_words(record.id)) {
-                (true, false) => unrecorded.push(record.id),
-                (false, true) => {
-                    let schema = Arc::clone(&shard.schema);
-                    update(keyspace, region, record, &schema, &mut |shard, _| shard.require(Depth::Words));
-                }
-                _ => {}
-            }
-        }
-    }
-    unrecorded
-}
-
-/// The totals of each index, by its id. They include expired keys that are not removed yet.
-pub fn usage(keyspace: &Keyspace) -> Vec<(u64, Totals)> {
-    let mut all = BTreeMap::<u64, Totals>::new();
-    for (_, items, shards) in (0..keyspace.regions()).flat_map(|region| derived::databases::<Shards>(keyspace, region))
-    {
-        for shard in shards.iter().flat_map(|shards| &shards.list) {
-            all.entry(shard.id).or_default().add(&shard.totals(items));
-        }
-    }
-    all.into_iter().collect()
 }

@@ -1,7 +1,11 @@
-//! The inverted index of a TAG or TEXT field. It lists each document's terms, so that a removal needs no old value.
+//! The inverted index of a TAG or TEXT field. It lists each document's terms in their order, so that neither a removal
+//! nor a phrase needs the document.
 
 use super::lists::Lists;
+use super::meter::LOOKUP_COST;
 use crate::query::Pattern;
+use crate::schema::{Field, FieldKind};
+use crate::text::StopWords;
 use crate::{DocumentNo, text};
 use hashbrown::HashTable;
 use larder_base::random::mix;
@@ -18,7 +22,16 @@ const POSTING_BYTES: usize = 3;
 /// A term of more documents than this has a bitmap.
 const FEW_MAX: usize = 16;
 
+/// The cost of indexing an occurrence of a term, and of finding a word in a text.
+const OCCURRENCE_COST: u64 = 500;
+pub const WORD_COST: u64 = 50;
+
 pub type TermNo = u32;
+
+/// In the list of a document, `GAP + n` stands for `n` words that a scan has left out.
+const GAP: TermNo = 1 << 31;
+/// In the list of a document, this separates the values of a TEXT field.
+const BOUNDARY: TermNo = TermNo::MAX - 1;
 
 enum Postings {
     Few(SmallVec<[DocumentNo; 2]>),
@@ -78,8 +91,8 @@ pub struct Terms {
     /// The terms that differ from their stems.
     by_stem: BTreeSet<(Box<[u8]>, TermNo)>,
     terms: HashTable<Term>,
+    /// A number is used again only after all others, so a search may remember it.
     last_no: TermNo,
-    /// Sorted, and as often as they occur.
     of_documents: Lists<TermNo>,
     occurrences: u64,
     term_bytes: usize,
@@ -102,12 +115,35 @@ impl Terms {
         self.occurrences
     }
 
-    pub fn stems(&self) -> bool {
-        self.stems
+    /// The cost of reading the list of an average document.
+    pub fn list_cost(&self, documents: DocumentNo) -> u64 {
+        100 + 3 * self.occurrences / u64::from(documents.max(1))
     }
 
-    pub fn of_document(&self, no: DocumentNo) -> &[TermNo] {
+    /// The terms of a document in their order. Where two are not adjacent, a number that is no term separates them.
+    #[inline]
+    pub fn list(&self, no: DocumentNo) -> &[TermNo] {
         self.of_documents.get(no)
+    }
+
+    /// The terms of a document, as often as they occur.
+    pub fn of_document(&self, no: DocumentNo) -> impl Iterator<Item = TermNo> {
+        self.of_documents.get(no).iter().copied().filter(|entry| *entry < GAP)
+    }
+
+    /// For each value of a document, its terms with their positions.
+    pub fn positions(&self, no: DocumentNo) -> impl Iterator<Item = impl Iterator<Item = (usize, TermNo)>> {
+        self.of_documents.get(no).split(|entry| *entry == BOUNDARY).map(|entries| {
+            let mut position = 0;
+            entries.iter().filter_map(move |&entry| {
+                position += entry.checked_sub(GAP).unwrap_or(1) as usize;
+                (entry < GAP).then_some((position, entry))
+            })
+        })
+    }
+
+    pub fn text(&self, no: TermNo) -> &[u8] {
+        &self.terms.find(hash(no), |term| term.no == no).expect("it is in use").text
     }
 
     fn postings(&self, no: TermNo) -> Option<&Postings> {
@@ -122,12 +158,13 @@ impl Terms {
     }
 
     /// The number of a term, which the caller must pass to [`Terms::set`].
-    pub fn intern(&mut self, term: &[u8]) -> TermNo {
+    fn intern(&mut self, term: &[u8]) -> TermNo {
         if let Some(no) = self.dictionary.get(term) {
             return *no;
         }
+        self.last_no = (self.last_no + 1) % GAP;
         while self.postings(self.last_no).is_some() {
-            self.last_no = (self.last_no + 1) % TermNo::MAX;
+            self.last_no = (self.last_no + 1) % GAP;
         }
         let (no, text, (stem, bytes)) = (self.last_no, Arc::from(term), self.stem_and_bytes(term));
         self.term_bytes += bytes;
@@ -163,53 +200,97 @@ impl Terms {
         distinct.filter(|no| except.binary_search(no).is_err()).for_each(|no| self.edit(no, edit));
     }
 
-    pub fn set(&mut self, no: DocumentNo, new: &mut [TermNo]) {
-        new.sort_unstable();
-        let old = SmallVec::<[TermNo; 8]>::from(self.of_document(no));
-        self.edit_difference(new, &old, &|postings| postings.insert(no));
-        self.edit_difference(&old, new, &|postings| postings.remove(no));
+    /// Replaces the terms of a document: all of them, or `only` those of some patterns. Returns what that has cost.
+    pub fn index(
+        &mut self,
+        no: DocumentNo,
+        field: &Field,
+        values: &[impl AsRef<[u8]>],
+        stop_words: &StopWords,
+        only: Option<&[Pattern]>,
+    ) -> u64 {
+        let (mut list, mut words) = (SmallVec::<[TermNo; 8]>::new(), 0);
+        for value in values {
+            // What stands between the last entry and the next term.
+            let mut between = if matches!(field.kind, FieldKind::Text { .. }) { BOUNDARY } else { GAP };
+            field.terms(value.as_ref(), stop_words, &mut |term| {
+                words += 1;
+                if only.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(term, self.stems))) {
+                    list.extend((between != GAP && !list.is_empty()).then_some(between));
+                    list.push(self.intern(term));
+                    between = GAP;
+                } else if between != BOUNDARY {
+                    between += 1;
+                }
+            });
+        }
+        self.set(no, &list);
+        let word_cost = WORD_COST + only.into_iter().flatten().map(Pattern::cost).sum::<u64>();
+        words * word_cost + list.len() as u64 * OCCURRENCE_COST
+    }
+
+    fn set(&mut self, no: DocumentNo, list: &[TermNo]) {
+        let (old, new) = (sorted(self.of_documents.get(no)), sorted(list));
+        self.edit_difference(&new, &old, &|postings| postings.insert(no));
+        self.edit_difference(&old, &new, &|postings| postings.remove(no));
         self.occurrences = self.occurrences + new.len() as u64 - old.len() as u64;
-        self.of_documents.set(no, new);
+        self.of_documents.set(no, list);
     }
 
     pub fn swap_remove(&mut self, removed: DocumentNo, last: DocumentNo) {
-        self.set(removed, &mut []);
-        let moved = SmallVec::<[TermNo; 8]>::from(self.of_document(last));
-        self.edit_difference(&moved, &[], &|postings| {
+        self.set(removed, &[]);
+        self.edit_difference(&sorted(self.of_documents.get(last)), &[], &|postings| {
             postings.remove(last);
             postings.insert(removed);
         });
         self.of_documents.swap_remove(removed, last);
     }
 
-    /// Visits the terms that a pattern stands for, some perhaps twice, until `visit` returns false.
-    pub fn expand(&self, pattern: &Pattern, visit: &mut dyn FnMut(TermNo) -> bool) -> bool {
+    /// Visits the terms that a pattern stands for, some perhaps twice. Returns what that has cost.
+    pub fn expand(&self, pattern: &Pattern, visit: &mut dyn FnMut(TermNo)) -> u64 {
         let exactly = |term: &[u8]| self.dictionary.get(term).copied();
+        let mut tested = 0;
         match pattern {
             Pattern::Stemmed { word, stem } if self.stems => {
                 let forms = self.by_stem.range((stem[..].into(), 0)..(stem[..].into(), TermNo::MAX)).map(|(_, no)| *no);
-                forms.chain(exactly(word)).chain(exactly(stem).filter(|_| pattern.matches(stem, true))).all(visit)
+                forms.chain(exactly(word)).chain(exactly(stem).filter(|_| pattern.matches(stem, true))).for_each(visit);
             }
-            Pattern::Exact(word) | Pattern::Stemmed { word, .. } => exactly(word).is_none_or(visit),
-            Pattern::Prefix(prefix) => {
-                let later = self.dictionary.range::<[u8], _>((Bound::Included(&prefix[..]), Bound::Unbounded));
-                later.take_while(|(term, _)| term.starts_with(prefix)).all(|(_, no)| visit(*no))
+            Pattern::Exact(word) | Pattern::Stemmed { word, .. } => exactly(word).into_iter().for_each(visit),
+            _ => {
+                let candidates = self.candidates(pattern, &[]).inspect(|_| tested += 1);
+                candidates.filter(|(term, _)| pattern.matches(term, false)).for_each(|(_, no)| visit(no));
             }
-            _ => self.terms.iter().filter(|term| pattern.matches(&term.text, false)).all(|term| visit(term.no)),
         }
+        LOOKUP_COST + tested * (WORD_COST + pattern.cost())
     }
 
-    /// How many documents have a term.
-    pub fn frequency(&self, term: TermNo) -> u64 {
-        self.postings(term).map_or(0, Postings::len) as u64
+    /// The terms that a [broad](Pattern::is_broad) pattern must be tested against, in their order and from `first` on.
+    pub fn candidates<'a>(
+        &'a self,
+        pattern: &'a Pattern,
+        first: &[u8],
+    ) -> impl Iterator<Item = (&'a [u8], TermNo)> + use<'a> {
+        let prefix: &[u8] = if let Pattern::Prefix(prefix) = pattern { prefix } else { &[] };
+        let later = self.dictionary.range::<[u8], _>((Bound::Included(first.max(prefix)), Bound::Unbounded));
+        later.map(|(term, no)| (&**term, *no)).take_while(move |(term, _)| term.starts_with(prefix))
     }
 
-    /// Adds the documents that have a term.
-    pub fn collect(&self, term: TermNo, documents: &mut RoaringBitmap) {
-        match self.postings(term) {
+    /// Adds the documents that have a term. Returns what that has cost.
+    pub fn collect(&self, term: TermNo, documents: &mut RoaringBitmap) -> u64 {
+        let postings = self.postings(term);
+        match postings {
             Some(Postings::Few(few)) => documents.extend(few),
             Some(Postings::Many(many)) => *documents |= &**many,
             None => {}
         }
+        LOOKUP_COST + postings.map_or(0, Postings::len).min(4096) as u64
     }
+}
+
+/// The terms in the list of a document.
+fn sorted(list: &[TermNo]) -> SmallVec<[TermNo; 8]> {
+    let mut terms = SmallVec::<[TermNo; 8]>::from_slice(list);
+    terms.retain(|entry| *entry < GAP);
+    terms.sort_unstable();
+    terms
 }

@@ -2,6 +2,7 @@
 
 use super::parser::{Expression, Parser, affix};
 use super::proximity::Proximity;
+use super::restrictions::meters_of;
 use super::{Fields, Filter, Pattern, VectorClause};
 use crate::document::is_on_earth;
 use crate::schema::FieldKind;
@@ -119,6 +120,10 @@ impl Parser<'_> {
     }
 
     fn tag(&mut self, field: FieldNo, is_case_sensitive: bool) -> Result<Pattern> {
+        self.input.skip_spaces();
+        if let Some(pattern) = self.wildcard(is_case_sensitive)? {
+            return Ok(pattern);
+        }
         let has_open_start = self.input.eat("*");
         let tag = if let Some(value) = self.input.parameter()? {
             value.into()
@@ -171,13 +176,7 @@ impl Parser<'_> {
             return Err(self.input.error("the longitude or the latitude is out of range"));
         }
         let radius = self.input.magnitude()?;
-        let unit = self.input.parsed("m, km, mi or ft", |unit| match keyword(unit).as_str() {
-            "M" => Some(1.0),
-            "KM" => Some(1000.0),
-            "MI" => Some(1609.34),
-            "FT" => Some(0.3048),
-            _ => None,
-        })?;
+        let unit = self.input.parsed("m, km, mi or ft", meters_of)?;
         Ok(Filter::Geo { field, longitude, latitude, meters: radius * unit })
     }
 

@@ -1,6 +1,7 @@
 //! The tokens of a query, with its parameters substituted. A parameter is always a value, never syntax.
 
 use super::{QUERY_BYTES_MAX, QueryOptions};
+use crate::compat::Grammar;
 use crate::text::{self, excerpt};
 use crate::{Error, Result};
 use std::borrow::Cow;
@@ -14,6 +15,7 @@ pub(super) struct Input<'a> {
     pub rest: &'a [u8],
     length: usize,
     dialect: u8,
+    grammar: Grammar,
     parameters: BTreeMap<&'a [u8], &'a [u8]>,
     /// How many more bytes may be substituted, so that repeating a large parameter cannot multiply the work.
     budget: usize,
@@ -31,7 +33,14 @@ impl<'a> Input<'a> {
             }
             budget += 2 * value.len();
         }
-        Ok(Self { rest: query, length: query.len(), dialect: options.dialect, parameters, budget })
+        Ok(Self {
+            rest: query,
+            length: query.len(),
+            dialect: options.dialect,
+            grammar: options.grammar,
+            parameters,
+            budget,
+        })
     }
 
     pub fn offset(&self) -> usize {
@@ -53,15 +62,21 @@ impl<'a> Input<'a> {
         self.rest = self.rest.trim_ascii_start();
     }
 
+    /// In dialect 1, single quotes are mere punctuation.
+    fn is_separator(&self, byte: u8) -> bool {
+        !OPERATORS.contains(&byte) || byte == b'\'' && self.dialect < 2 && self.grammar.is_current()
+    }
+
     pub fn skip_separators(&mut self) {
-        while self.rest.first().is_some_and(|byte| !OPERATORS.contains(byte)) && !self.is_at_word() {
+        while self.rest.first().is_some_and(|byte| self.is_separator(*byte)) && !self.is_at_word() {
             self.take(1);
         }
     }
 
-    /// Skips the punctuation that directly follows a word, as in `e-mail` and `it's`. True if another word follows.
+    /// Skips the punctuation that directly follows a word, as in `a.b` and `it's`. True if another word follows.
     pub fn skip_joint(&mut self) -> bool {
-        let is_joint = |byte: &u8| b"-'".contains(byte) || !OPERATORS.contains(byte) && !byte.is_ascii_whitespace();
+        let joints: &[u8] = if self.grammar.is_current() { b"'" } else { b"-'" };
+        let is_joint = |byte: &u8| joints.contains(byte) || !OPERATORS.contains(byte) && !byte.is_ascii_whitespace();
         while self.rest.first().is_some_and(is_joint) && !self.is_at_word() {
             if self.rest[0] == b'-' && !text::starts_with_word(&self.rest[1..]) {
                 break;
@@ -122,7 +137,6 @@ impl<'a> Input<'a> {
     /// The text between quotes, with its escapes, if a quote comes next.
     pub fn quoted(&mut self) -> Result<Option<&'a [u8]>> {
         match *self.rest {
-            [b'w', b'\'', ..] => Err(Error("ERR Wildcard patterns (w'...') are not supported".into())),
             [quote @ (b'"' | b'\''), ..] => {
                 self.take(1);
                 // RedisVL does not escape a backslash at the end of a phrase.
@@ -132,6 +146,33 @@ impl<'a> Input<'a> {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Whether `w'` comes next. In dialect 1, it may also be the last word before a closing quote.
+    pub fn is_at_wildcard(&self) -> bool {
+        self.rest.strip_prefix(b"w'").is_some_and(|rest| {
+            self.dialect >= 2
+                || !self.grammar.is_current()
+                || text::starts_with_word(rest)
+                || matches!(rest, [b'*' | b'?' | b'$', ..])
+        })
+    }
+
+    /// The pattern in `w'...'` with its escapes, if that comes next. It may be a parameter.
+    pub fn wildcard(&mut self) -> Result<Option<&'a [u8]>> {
+        if !self.is_at_wildcard() {
+            return Ok(None);
+        }
+        self.grammar.require_current("w'...'")?;
+        if self.dialect < 2 {
+            return Err(self.error("wildcard patterns need DIALECT 2"));
+        }
+        if self.eat_adjacent("w'") && self.rest.starts_with(b"$") {
+            let pattern = self.blob()?;
+            return self.expect("'").map(|()| Some(pattern));
+        }
+        let length = self.length_until(b"'").ok_or_else(|| self.error("the quote is not closed"))?;
+        Ok(Some(&self.take(length + 1)[..length]))
     }
 
     /// The value of the parameter that must come next.

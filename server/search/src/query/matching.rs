@@ -1,10 +1,24 @@
-//! Whether a term matches a pattern, and a text a phrase.
+//! Whether a term matches a pattern, and the words of a text a phrase.
 
-use super::{Pattern, Phrase};
-use crate::text::{self, StopWords};
+use super::{Glob, Pattern, Phrase};
+use crate::text;
 use smallvec::{SmallVec, smallvec};
 
 impl Pattern {
+    /// Whether its terms can only be found by a walk through the dictionary.
+    pub fn is_broad(&self) -> bool {
+        !matches!(self, Self::Exact(_) | Self::Stemmed { .. })
+    }
+
+    /// The estimated nanoseconds of [`Self::matches`].
+    pub fn cost(&self) -> u64 {
+        match self {
+            Self::Exact(_) | Self::Stemmed { .. } | Self::Prefix(_) | Self::Suffix(_) => 5,
+            Self::Infix(_) | Self::Wildcard(_) => 40,
+            Self::Fuzzy(_, distance) => 80 * u64::from(*distance),
+        }
+    }
+
     /// `stems` is false in a field with NOSTEM.
     pub fn matches(&self, term: &[u8], stems: bool) -> bool {
         match self {
@@ -22,7 +36,33 @@ impl Pattern {
                     && word.len().abs_diff(term.len()) <= size_of::<char>() * usize::from(*distance)
                     && is_within(&String::from_utf8_lossy(word), &String::from_utf8_lossy(term), *distance)
             }
+            Self::Wildcard(parts) => fits(parts, term),
         }
+    }
+}
+
+/// The text without its first character. A byte that begins none counts as one.
+fn after_character(text: &[u8]) -> Option<&[u8]> {
+    let rest = text.get(1..)?;
+    Some(&rest[rest.iter().take(3).take_while(|byte| text[0] >= 0xC0 && **byte & 0xC0 == 0x80).count()..])
+}
+
+/// After a mismatch only the latest `*` takes more, so the time is at most the product of the lengths.
+fn fits(mut parts: &[Glob], mut text: &[u8]) -> bool {
+    let mut retry: Option<(&[Glob], &[u8])> = None;
+    loop {
+        let rest = match parts.first() {
+            None if text.is_empty() => return true,
+            None => None,
+            Some(Glob::Byte(byte)) => text.strip_prefix(&[*byte]),
+            Some(Glob::One) => after_character(text),
+            Some(Glob::Any) => Some(retry.insert((&parts[1..], text)).1),
+        };
+        (parts, text) = match (rest, retry.and_then(|(parts, text)| Some((parts, after_character(text)?)))) {
+            (Some(rest), _) => (&parts[1..], rest),
+            (None, Some(next)) => *retry.insert(next),
+            (None, None) => return false,
+        };
     }
 }
 
@@ -45,18 +85,20 @@ fn is_within(one: &str, other: &str, edits: u8) -> bool {
 }
 
 impl Phrase {
-    /// Reads the text once, and tests each word at most once against each pattern. Stop words take no position.
-    pub fn occurs_in(&self, text: &[u8], stop_words: &StopWords, stems: bool) -> bool {
+    /// Whether it occurs among the words of a text, which come with their positions. `fits` tells whether a word may
+    /// stand at a place of the phrase. Words that fit nowhere may be left out.
+    #[inline]
+    pub fn occurs_among<T>(&self, words: impl Iterator<Item = (usize, T)>, fits: impl Fn(usize, &T) -> bool) -> bool {
         let Some(last) = self.words.len().checked_sub(1) else { return false };
         // In order: the latest start of a match of the phrase up to each word. Otherwise: where each was last seen.
         let mut starts: SmallVec<[Option<usize>; 8]> = smallvec![None; self.words.len()];
-        for (position, term) in text::words(text, stop_words).enumerate() {
+        for (position, term) in words {
             let is_near = |start: Option<usize>, place: usize| {
                 start.is_some_and(|start| (position - start).saturating_sub(place) <= self.slop as usize)
             };
-            for (place, patterns) in self.words.iter().enumerate().rev() {
+            for place in (0..=last).rev() {
                 let start = if self.is_in_order && place > 0 { starts[place - 1] } else { Some(position) };
-                if is_near(start, place) && patterns.iter().any(|pattern| pattern.matches(&term, stems)) {
+                if is_near(start, place) && fits(place, &term) {
                     starts[place] = start;
                 }
             }

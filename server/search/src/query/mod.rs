@@ -5,15 +5,25 @@ mod input;
 mod matching;
 mod parser;
 mod proximity;
+mod restrictions;
 #[cfg(test)]
 mod tests;
 
+pub use restrictions::Restriction;
+
 use crate::FieldNo;
+use crate::compat::Grammar;
 use crate::vector::Probe;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 const QUERY_BYTES_MAX: usize = 64 << 10;
+/// A scan for more patterns than this keeps all words, rather than test each against all patterns.
+const SCANNED_PATTERNS_MAX: usize = 64;
+/// A query with more clauses and patterns than this, or more broad patterns, [is long](Query::is_long).
+const SHORT_LENGTH_MAX: usize = 2048;
+const SHORT_BROAD_MAX: usize = 64;
 
 /// TEXT fields, in ascending order. There may be none.
 pub type Fields = Arc<[FieldNo]>;
@@ -26,6 +36,8 @@ pub struct QueryOptions<'a> {
     pub is_verbatim: bool,
     pub is_in_order: bool,
     pub slop: Option<u32>,
+    pub restrictions: &'a [Restriction<'a>],
+    pub grammar: Grammar,
 }
 
 pub struct Query {
@@ -33,6 +45,20 @@ pub struct Query {
     pub vectors: Vec<VectorClause>,
     /// The position of the KNN clause in `vectors`.
     pub nearest: Option<usize>,
+    /// One for each TEXT field that it names.
+    pub sought: Vec<Arc<Sought>>,
+    /// Its distinct [broad](Pattern::is_broad) patterns with their fields, unless it is long.
+    pub broad: Vec<(FieldNo, Pattern)>,
+    /// Whether it has so many clauses that its evaluation cannot be divided into short slices.
+    pub is_long: bool,
+}
+
+/// The words that a query seeks in a TEXT field.
+#[derive(Debug, PartialEq)]
+pub struct Sought {
+    pub field: FieldNo,
+    /// `None` if there are many.
+    pub patterns: Option<Vec<Pattern>>,
 }
 
 /// A KNN or VECTOR_RANGE clause.
@@ -106,20 +132,71 @@ pub enum Pattern {
     Infix(Vec<u8>),
     /// With the greatest Levenshtein distance.
     Fuzzy(Vec<u8>, u8),
+    Wildcard(Vec<Glob>),
+}
+
+/// A part of a wildcard pattern.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Glob {
+    Byte(u8),
+    /// `?`: one character.
+    One,
+    /// `*`: any number of them.
+    Any,
 }
 
 impl Query {
+    pub fn new(filter: Filter, vectors: Vec<VectorClause>, nearest: Option<usize>) -> Self {
+        let (mut texts, mut broad, mut length) = (BTreeMap::<_, Option<Vec<_>>>::new(), Vec::new(), 0);
+        filter.each_clause(&mut |clause| {
+            let (fields, words): (&[FieldNo], Vec<&Pattern>) = match clause {
+                Filter::Word { fields, pattern } => (fields, vec![pattern]),
+                Filter::Phrase { fields, phrase } => (fields, phrase.words.iter().flatten().collect()),
+                Filter::Tag { field, patterns } => (std::slice::from_ref(field), patterns.iter().collect()),
+                _ => (&[], Vec::new()),
+            };
+            length += 1 + fields.len() * words.len();
+            for (&field, &pattern) in fields.iter().flat_map(|field| words.iter().map(move |word| (field, word))) {
+                if pattern.is_broad() && broad.len() <= SHORT_BROAD_MAX && !broad.contains(&(field, pattern.clone())) {
+                    broad.push((field, pattern.clone()));
+                }
+                if !matches!(clause, Filter::Tag { .. }) {
+                    let listed = texts.entry(field).or_insert(Some(Vec::new()));
+                    listed.iter_mut().for_each(|listed| listed.push(pattern.clone()));
+                    listed.take_if(|listed| listed.len() > SCANNED_PATTERNS_MAX);
+                }
+            }
+        });
+        let is_long = length > SHORT_LENGTH_MAX || broad.len() > SHORT_BROAD_MAX;
+        let sought = texts.into_iter().map(|(field, patterns)| Arc::new(Sought { field, patterns })).collect();
+        Self { filter, vectors, nearest, sought, broad: if is_long { Vec::new() } else { broad }, is_long }
+    }
+
     /// Whether words add to its scores, which then need statistics. Negated words do not.
     pub fn has_words(&self) -> bool {
-        has_words(&self.filter)
+        self.filter.has_words()
     }
 }
 
-fn has_words(filter: &Filter) -> bool {
-    match filter {
-        Filter::Word { .. } | Filter::Phrase { .. } => true,
-        Filter::And(operands) | Filter::Or(operands) => operands.iter().any(has_words),
-        Filter::Optional(operand) | Filter::Weighted(_, operand) => has_words(operand),
-        _ => false,
+impl Filter {
+    pub fn operands(&self) -> &[Self] {
+        match self {
+            Self::And(all) | Self::Or(all) => all,
+            Self::Not(one) | Self::Optional(one) | Self::Weighted(_, one) => std::slice::from_ref(one),
+            _ => &[],
+        }
+    }
+
+    fn each_clause(&self, visit: &mut dyn FnMut(&Self)) {
+        visit(self);
+        self.operands().iter().for_each(|operand| operand.each_clause(visit));
+    }
+
+    fn has_words(&self) -> bool {
+        match self {
+            Self::Word { .. } | Self::Phrase { .. } => true,
+            Self::Not(_) => false,
+            _ => self.operands().iter().any(Self::has_words),
+        }
     }
 }

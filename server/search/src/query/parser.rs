@@ -4,19 +4,20 @@
 //! query   = list [ "=>" "[" KNN ... "]" [ attributes ] ]
 //! list    = operand { [ "|" ] operand }          "|" binds tighter than a space in dialect 1, looser in dialect 2
 //! operand = ( "-" | "~" ) operand | primary [ attributes ]
-//! primary = "(" list ")" | "@" field clause | "ismissing(" "@" field ")" | "*" | phrase | words
+//! primary = "(" list ")" | "@" field clause | "ismissing(" "@" field ")" | "*" | wildcard | phrase | words
 //! ```
 
 use super::input::Input;
 use super::proximity::Proximity;
-use super::{Fields, Filter, Pattern, Phrase, Query, QueryOptions, VectorClause};
-use crate::schema::{FieldKind, Schema, WEIGHT_MAX};
+use super::{Fields, Filter, Glob, Pattern, Phrase, Query, QueryOptions, VectorClause};
+use crate::schema::{Schema, WEIGHT_MAX};
 use crate::{Error, FieldNo, Result, text};
 use std::borrow::Cow;
 
 const DEPTH_MAX: usize = 64;
 const PHRASE_WORDS_MAX: usize = 256;
 const FUZZY_BYTES_MAX: usize = 128;
+const WILDCARD_BYTES_MAX: usize = 256;
 const FUZZY_DISTANCE_MAX: u8 = 3;
 
 /// `None` stands for an expression of nothing but stop words, which its operator leaves out.
@@ -37,9 +38,7 @@ impl Query {
     /// If the query is malformed, does not suit the schema, exceeds a limit, or has a form that is not supported.
     pub fn parse(query: &[u8], schema: &Schema, options: QueryOptions<'_>) -> Result<Self> {
         let input = Input::new(query, options)?;
-        let fields = schema.fields.iter().enumerate();
-        let fields = fields.filter(|(_, it)| it.is_indexed && matches!(it.kind, FieldKind::Text { .. }));
-        let fields: Fields = fields.map(|(number, _)| number).collect();
+        let fields: Fields = schema.text_fields().collect();
         let mut parser = Parser { input, schema, options, vectors: Vec::new(), all_fields: fields.clone(), depth: 0 };
         parser.input.skip_separators();
         let filter = if parser.input.rest.is_empty() { None } else { parser.list(&fields)? };
@@ -55,7 +54,11 @@ impl Query {
         if options.slop.is_some() || options.is_in_order {
             Proximity { slop: options.slop, is_in_order: options.is_in_order }.apply(&mut filter)?;
         }
-        Ok(Self { filter, vectors: parser.vectors, nearest })
+        if !options.restrictions.is_empty() {
+            let restrictions = options.restrictions.iter().map(|restriction| restriction.filter(schema));
+            filter = Filter::And(std::iter::once(Ok(filter)).chain(restrictions).collect::<Result<_>>()?);
+        }
+        Ok(Self::new(filter, parser.vectors, nearest))
     }
 }
 
@@ -177,6 +180,9 @@ impl Parser<'_> {
         if self.input.eat_pair("ismissing", "(") {
             return self.missing().map(Some);
         }
+        if let Some(pattern) = self.wildcard(false)? {
+            return Ok(Some(Filter::Word { fields: fields.clone(), pattern }));
+        }
         if let Some(text) = self.input.quoted()? {
             let phrase = self.phrase(text, fields)?;
             let has_no_words = matches!(&phrase, Filter::Or(operands) if operands.is_empty());
@@ -194,7 +200,7 @@ impl Parser<'_> {
 
     /// What follows `@field:` for TEXT fields.
     pub fn text_clause(&mut self, fields: &Fields) -> Result<Expression> {
-        self.input.skip_spaces();
+        self.input.skip_separators();
         let start = self.input.rest;
         let mut operands = Vec::from_iter(self.operand(fields)?);
         while self.options.dialect < 2
@@ -205,6 +211,7 @@ impl Parser<'_> {
         }
         // LangGraph deletes what `@prefix:a @key:{k}` finds. Without the stop word, that is `k` in every namespace.
         let written = start[..start.len() - self.input.rest.len()].trim_ascii_end();
+        let written = written.strip_suffix(b"'").filter(|_| self.options.grammar.is_current()).unwrap_or(written);
         if operands.is_empty() && text::word_length(written) == written.len() && !self.input.is_at_word() {
             operands.push(Filter::Word { fields: fields.clone(), pattern: Pattern::Exact(text::fold(written).into()) });
         }
@@ -220,7 +227,7 @@ impl Parser<'_> {
                 continue;
             }
             self.input.skip_separators();
-            let is_special = self.input.rest.starts_with(b"w'") || self.input.rest.starts_with(b"ismissing(");
+            let is_special = self.input.is_at_wildcard() || self.input.rest.starts_with(b"ismissing(");
             if self.options.dialect >= 2 || is_special || !self.input.is_at_word() {
                 return Ok(all_of(words));
             }
@@ -257,6 +264,24 @@ impl Parser<'_> {
         })
     }
 
+    pub fn wildcard(&mut self, is_case_sensitive: bool) -> Result<Option<Pattern>> {
+        let Some(written) = self.input.wildcard()? else { return Ok(None) };
+        if written.len() > WILDCARD_BYTES_MAX {
+            return Err(Error(format!("ERR A wildcard pattern is limited to {WILDCARD_BYTES_MAX} bytes")));
+        }
+        let written = if is_case_sensitive { written.into() } else { text::fold(written) };
+        let (mut bytes, mut parts) = (written.iter().copied(), Vec::new());
+        while let Some(byte) = bytes.next() {
+            parts.push(match byte {
+                b'*' => Glob::Any,
+                b'?' => Glob::One,
+                b'\\' => Glob::Byte(bytes.next().unwrap_or(byte)),
+                _ => Glob::Byte(byte),
+            });
+        }
+        Ok(Some(Pattern::Wildcard(parts)))
+    }
+
     fn word(&mut self) -> Result<Cow<'_, [u8]>> {
         let word = self.input.word()?;
         if self.input.rest.starts_with(b":") && self.schema.field_named(&word).is_some() {
@@ -269,7 +294,7 @@ impl Parser<'_> {
     pub fn open_end(&mut self) -> Result<bool> {
         let is_open = self.input.eat_adjacent("*");
         if is_open && self.input.is_at_word() {
-            return Err(self.input.error("a wildcard inside a word or tag is not supported"));
+            return Err(self.input.error("a wildcard inside a word or tag needs the form w'a*b'"));
         }
         Ok(is_open)
     }

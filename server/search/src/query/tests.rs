@@ -12,6 +12,8 @@ const DIALECT_2: QueryOptions<'_> = QueryOptions {
     is_verbatim: false,
     is_in_order: false,
     slop: None,
+    restrictions: &[],
+    grammar: Grammar::Current,
 };
 const DIALECT_1: QueryOptions<'_> = QueryOptions { dialect: 1, ..DIALECT_2 };
 
@@ -27,6 +29,11 @@ fn show_patterns(patterns: &[Pattern]) -> String {
         Pattern::Suffix(term) => format!("*{}", term.escape_ascii()),
         Pattern::Infix(term) => format!("*{}*", term.escape_ascii()),
         Pattern::Fuzzy(term, distance) => format!("{}%{distance}", term.escape_ascii()),
+        Pattern::Wildcard(parts) => String::from_iter(parts.iter().map(|part| match part {
+            Glob::Byte(byte) => char::from(*byte),
+            Glob::One => '_',
+            Glob::Any => '%',
+        })),
     });
     shown.collect::<Vec<_>>().join("/")
 }
@@ -98,7 +105,8 @@ fn queries_of_langgraph_and_redis_om() {
         (r"@t:{ To be or not | a@b.c? | x\  | y\\ }", r"t:<to be or not>/<a@b.c?>/<x >/<y\\>"),
         ("((@t:{True})| (@c:{*Ab*})) -(@n:[-inf (3])", "and(or(t:<true> c:*Ab*) -(In(-inf), Ex(3.0)))"),
         ("-@t:{x} -@t:{y}@t:{z}", "and(-t:<x> -t:<y> t:<z>)"),
-        ("@p:e-mail's", "and(p:e p:mail p:s)"),
+        ("@p:e.mail's", "and(p:e p:mail p:s)"),
+        ("@p:(e-mail) covid-19", "and(p:e -p:mail covid <-19>)"),
     ];
     check(DIALECT_1, &cases);
     check(DIALECT_2, &cases);
@@ -109,6 +117,10 @@ fn dialects_differ_in_precedence() {
     for (query, first, second) in [
         ("@p:red fox", "and(p:red p:fox)", "and(p:red fox)"),
         ("'the' fox", "fox", "fox"),
+        ("(@p:'red fox')", "and(p:red p:fox)", "p:[<red> <fox>]0"),
+        ("(@p:'fo*') @t:{'x'}", "and(p:fo* t:<x>)", "and(p:<fo> t:<x>)"),
+        ("(@p:'the') @t:{x}", "and(p:<the> t:<x>)", "and(p:<the> t:<x>)"),
+        ("(@p:'x w') 'y'", "and(p:x p:w y)", "and(p:[<x> <w>]0 <y>)"),
         ("@p:the fox", "p:fox", "fox"),
         ("@p:red|fox", "or(p:red p:fox)", "or(p:red fox)"),
         ("-red fox", "-and(red fox)", "and(-red fox)"),
@@ -119,6 +131,27 @@ fn dialects_differ_in_precedence() {
         check(DIALECT_2, &[(query, second)]);
     }
     assert!(parse("*=>[KNN 1 @v $vector]", DIALECT_1).err().unwrap().0.contains("DIALECT 2"));
+}
+
+#[test]
+fn during_an_upgrade_queries_mean_what_they_did_in_version_0_4() {
+    let options = QueryOptions { grammar: Grammar::Previous, ..DIALECT_1 };
+    check(options, &[("@p:'red fox' e-mail", "and(p:[<red> <fox>]0 e mail)")]);
+    assert!(parse("w'a*'", QueryOptions { dialect: 2, ..options }).err().unwrap().0.contains("version 0.5"));
+}
+
+#[test]
+fn wildcards() {
+    let cases =
+        [(r"w'H?*\*\'x' fox", "and(h_%*'x fox)"), ("@c:{ w'A*' | w'$odd' } @t:{w'A?'}", "and(c:A%/A} | % t:a_)")];
+    check(DIALECT_2, &cases);
+    assert!(parse("w'a*'", DIALECT_1).err().unwrap().0.contains("DIALECT 2"));
+    for (pattern, term, expected) in
+        [("?", "é", true), ("??", "é", false), ("*é?", "aéé", true), ("a*b*c", "abxbcb", false)]
+    {
+        let Filter::Word { pattern, .. } = parse(&format!("w'{pattern}'"), DIALECT_2).unwrap().filter else { panic!() };
+        assert_eq!(pattern.matches(term.as_bytes(), false), expected, "{pattern:?}");
+    }
 }
 
 #[test]
@@ -175,7 +208,8 @@ fn bad_queries_get_short_errors() {
         ("@t:{x\\", "expected '}'"),
         ("@t:{''}", "INDEXEMPTY"),
         ("ismissing(@t)", "INDEXMISSING"),
-        ("@t:{w'a?'}", "w'...'"),
+        ("@t:{w'a?}", "not closed"),
+        (&format!("w'{}'", "*".repeat(257)), "256 bytes"),
         ("a*b", "wildcard inside"),
         ("*'red fox'", "wildcard"),
         ("%%%%x%%%%", "expected a word"),
@@ -229,6 +263,8 @@ proptest! {
         });
         let words = sought.bytes().map(|word| vec![Pattern::Exact(vec![word])]).collect();
         let (phrase, text) = (Phrase { words, slop, is_in_order }, letters.replace("", " "));
-        prop_assert_eq!(phrase.occurs_in(text.as_bytes(), &StopWords::default(), true), expected);
+        let stop_words = StopWords::default();
+        let words = text::words(text.as_bytes(), &stop_words).enumerate();
+        prop_assert_eq!(phrase.occurs_among(words, |place, word| phrase.words[place][0].matches(word, true)), expected);
     }
 }

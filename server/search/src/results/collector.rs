@@ -29,7 +29,7 @@ impl Collector {
             Collection::Groups(grouping) => Kept::Groups(Groups::new(grouping.clone())),
             Collection::Page { order, window } => {
                 let bound = if after.is_some() { window.count } else { window.end() };
-                Kept::Top(Top { rows: Vec::new(), order: order.clone(), bound, after, is_full: false })
+                Kept::Top(Top { rows: Vec::new(), order: order.clone(), bound, after })
             }
         };
         Self { total: 0, kept, budget: Budget::new(bytes_max) }
@@ -42,12 +42,12 @@ impl Collector {
         }
     }
 
-    /// Takes the row if it keeps it. Otherwise the caller can use its memory again.
-    pub fn add(&mut self, row: &mut Row) -> Result<()> {
+    /// Returns whether it has kept the row. The caller can use the memory of what is left in `row` again.
+    pub fn add(&mut self, row: &mut Row) -> Result<bool> {
         self.total += 1;
         match &mut self.kept {
             Kept::Top(top) => top.add(row, &mut self.budget),
-            Kept::Groups(groups) => groups.add(row, &mut self.budget),
+            Kept::Groups(groups) => groups.add(row, &mut self.budget).map(|()| false),
         }
     }
 
@@ -74,55 +74,75 @@ impl Collector {
                 for _ in 0..count {
                     top.add(&mut read_row(input).ok_or_else(malformed)?, &mut self.budget)?;
                 }
-                top.trim(&mut self.budget);
                 Ok(())
             }
         }
     }
 }
 
-/// The first `bound` rows of an order, unsorted. Between two calls of `trim` it has up to half as many more.
+/// The first `bound` rows of an order. If it is bounded, they form a binary heap with the last at its root, so that no
+/// row takes long to add.
 pub(super) struct Top {
     pub rows: Vec<Row>,
     order: Arc<[SortKey]>,
     bound: usize,
     after: Option<Row>,
-    /// Whether the row at `bound - 1` is the last of those up to it.
-    is_full: bool,
 }
 
 impl Top {
     /// A row behind which no other can be among the first.
     pub fn last(&self) -> Option<&Row> {
-        self.is_full.then(|| &self.rows[self.bound - 1])
+        self.rows.first().filter(|_| self.rows.len() == self.bound)
     }
 
-    fn add(&mut self, row: &mut Row, budget: &mut Budget) -> Result<()> {
+    fn add(&mut self, row: &mut Row, budget: &mut Budget) -> Result<bool> {
         if self.bound == 0
             || self.last().is_some_and(|last| row.compare(last, &self.order).is_ge())
             || self.after.as_ref().is_some_and(|after| row.compare(after, &self.order).is_le())
         {
-            return Ok(());
+            return Ok(false);
         }
         budget.take(row.bytes())?;
-        self.rows.push(std::mem::take(row));
-        if self.rows.len().saturating_sub(self.bound) > self.bound / 2 {
-            self.trim(budget);
+        if self.rows.len() == self.bound {
+            std::mem::swap(row, &mut self.rows[0]);
+            budget.release(row.bytes());
+            self.sift_down();
+        } else {
+            self.rows.push(std::mem::take(row));
+            if self.bound != usize::MAX {
+                self.sift_up();
+            }
         }
-        Ok(())
+        Ok(true)
     }
 
-    pub fn trim(&mut self, budget: &mut Budget) {
-        if self.bound > 0 && self.rows.len() >= self.bound + usize::from(self.is_full) {
-            self.select(self.bound - 1);
-            self.rows.drain(self.bound..).for_each(|row| budget.release(row.bytes()));
-            self.is_full = true;
+    fn is_later(&self, one: usize, other: usize) -> bool {
+        self.rows[one].compare(&self.rows[other], &self.order).is_gt()
+    }
+
+    fn sift_up(&mut self) {
+        let mut at = self.rows.len() - 1;
+        while at > 0 && self.is_later(at, (at - 1) / 2) {
+            self.rows.swap(at, (at - 1) / 2);
+            at = (at - 1) / 2;
         }
     }
 
-    /// Moves the row of this rank to its place, with the earlier rows before it.
+    fn sift_down(&mut self) {
+        let mut at = 0;
+        loop {
+            let children = 2 * at + 1..self.rows.len().min(2 * at + 3);
+            let latest = children.fold(at, |latest, child| if self.is_later(child, latest) { child } else { latest });
+            if latest == at {
+                return;
+            }
+            self.rows.swap(at, latest);
+            at = latest;
+        }
+    }
+
+    /// Moves the row of this rank to its place, with the earlier rows before it. No row may be added afterwards.
     pub fn select(&mut self, rank: usize) -> &Row {
-        self.is_full = false;
         self.rows.select_nth_unstable_by(rank, |left, right| left.compare(right, &self.order)).1
     }
 

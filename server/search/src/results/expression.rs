@@ -22,7 +22,8 @@ pub(super) enum Expression {
 pub(super) enum Operator {
     Or,
     And,
-    Differs,
+    /// False for `!=`.
+    Equals(bool),
     Compare(fn(Ordering) -> bool),
     Arithmetic(fn(f64, f64) -> f64),
 }
@@ -33,8 +34,8 @@ const POWER: u8 = 6;
 const OPERATORS: [(&str, u8, Operator); 14] = [
     ("||", 1, Operator::Or),
     ("&&", 2, Operator::And),
-    ("!=", 3, Operator::Differs),
-    ("==", 3, Operator::Compare(Ordering::is_eq)),
+    ("!=", 3, Operator::Equals(false)),
+    ("==", 3, Operator::Equals(true)),
     ("<=", 3, Operator::Compare(Ordering::is_le)),
     (">=", 3, Operator::Compare(Ordering::is_ge)),
     ("<", 3, Operator::Compare(Ordering::is_lt)),
@@ -42,7 +43,7 @@ const OPERATORS: [(&str, u8, Operator); 14] = [
     ("+", 4, Operator::Arithmetic(|left, right| left + right)),
     ("-", 4, Operator::Arithmetic(|left, right| left - right)),
     ("*", 5, Operator::Arithmetic(|left, right| left * right)),
-    ("/", 5, Operator::Arithmetic(|left, right| left / right)),
+    ("/", 5, Operator::Arithmetic(|left, right| if right == 0.0 { f64::NAN } else { left / right })),
     ("%", 5, Operator::Arithmetic(|left, right| left % right)),
     ("^", POWER, Operator::Arithmetic(libm::pow)),
 ];
@@ -57,44 +58,55 @@ impl Expression {
         if parser.rest.is_empty() { Ok(expression) } else { Err(parser.expected("an operator")) }
     }
 
-    pub fn evaluate<'a>(&'a self, row: &'a Row) -> Cow<'a, Value> {
-        match self {
+    pub fn evaluate<'a>(&'a self, row: &'a Row) -> Result<Cow<'a, Value>> {
+        Ok(match self {
             Self::Literal(value) => Cow::Borrowed(value),
             Self::Column(column) => Cow::Borrowed(row.get(*column)),
-            Self::Not(operand) => Cow::Owned(Value::of_truth(!operand.evaluate(row).is_true())),
-            Self::Exists(operand) => Cow::Owned(Value::of_truth(operand.evaluate(row).exists())),
+            Self::Not(operand) => Cow::Owned(Value::of_truth(!operand.evaluate(row)?.is_true())),
+            Self::Exists(operand) => Cow::Owned(Value::of_truth(operand.evaluate(row)?.exists())),
             Self::Function(function, operand) => {
-                Cow::Owned(operand.evaluate(row).number().map(function).map_or(Value::Null, Value::of_number))
+                Cow::Owned(operand.evaluate(row)?.number().map(function).map_or(Value::Null, Value::of_number))
             }
-            Self::Chain(first, rest) => rest
-                .iter()
-                .fold(first.evaluate(row), |left, (operator, right)| Cow::Owned(operator.apply(&left, right, row))),
-        }
+            Self::Chain(first, rest) => rest.iter().try_fold(first.evaluate(row)?, |left, (operator, right)| {
+                operator.apply(&left, right, row).map(Cow::Owned)
+            })?,
+        })
     }
 }
 
 impl Operator {
-    fn apply(self, left: &Value, right: &Expression, row: &Row) -> Value {
+    fn apply(self, left: &Value, right: &Expression, row: &Row) -> Result<Value> {
         let right = || right.evaluate(row);
-        match self {
-            Self::Or => Value::of_truth(left.is_true() || right().is_true()),
-            Self::And => Value::of_truth(left.is_true() && right().is_true()),
-            Self::Differs => Value::of_truth(compare(left, &right()) != Some(Ordering::Equal)),
-            Self::Compare(accepts) => Value::of_truth(compare(left, &right()).is_some_and(accepts)),
-            Self::Arithmetic(function) => match (left.number(), right().number()) {
+        Ok(match self {
+            Self::Or => Value::of_truth(left.is_true() || right()?.is_true()),
+            Self::And => Value::of_truth(left.is_true() && right()?.is_true()),
+            // Text that spells no number just differs from every number.
+            Self::Equals(wanted) => Value::of_truth((compare(left, &*right()?) == Ok(Some(Ordering::Equal))) == wanted),
+            Self::Compare(accepts) => Value::of_truth(compare(left, &*right()?)?.is_some_and(accepts)),
+            Self::Arithmetic(function) => match (operand(left)?, operand(&*right()?)?) {
                 (Some(left), Some(right)) => Value::of_number(function(left, right)),
                 _ => Value::Null,
             },
-        }
+        })
     }
 }
 
-fn compare(left: &Value, right: &Value) -> Option<Ordering> {
-    match (left, right) {
-        (Value::Text(left), Value::Text(right)) => Some(left.cmp(right)),
-        _ if !left.exists() && !right.exists() => Some(Ordering::Equal),
-        _ => left.number()?.partial_cmp(&right.number()?),
+/// The number that an operator takes a value for; `None` if the value is missing.
+fn operand(value: &Value) -> Result<Option<f64>> {
+    match value.number() {
+        None if value.exists() => {
+            Err(Error(format!("ERR Could not convert the value '{}' to a number", shown(value.text()))))
+        }
+        number => Ok(number),
     }
+}
+
+fn compare(left: &Value, right: &Value) -> Result<Option<Ordering>> {
+    Ok(match (left, right) {
+        (Value::Text(left), Value::Text(right)) => Some(left.cmp(right)),
+        _ if !left.exists() || !right.exists() => (left.exists() == right.exists()).then_some(Ordering::Equal),
+        _ => operand(left)?.partial_cmp(&operand(right)?),
+    })
 }
 
 struct Parser<'a, 'b> {

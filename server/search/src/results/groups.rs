@@ -2,12 +2,12 @@
 
 use super::malformed;
 use super::row::{Budget, ColumnNo, Row, Value};
-use super::wire::{put_float, put_value, read_float, read_value};
+use super::wire::{put_float, put_list, put_value, read_float, read_value};
 use crate::Result;
 use larder_base::byte_reader::ByteReader;
 use larder_base::varint::put_number;
 use smallvec::SmallVec;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The memory of a group's place in the tree.
@@ -31,6 +31,8 @@ pub(super) enum Reduction {
     Average,
     Minimum,
     Maximum,
+    /// TOLIST.
+    Distinct,
 }
 
 pub(super) struct Groups {
@@ -59,7 +61,8 @@ impl Groups {
         let values: usize = self.wanted.iter().map(Value::bytes).sum();
         budget.take(ENTRY_BYTES + values + count * size_of::<Accumulator>())?;
         self.positions.insert(self.wanted.clone(), position);
-        self.accumulators.resize(position + count, Accumulator { count: 0, sum: Sum::default(), best: Value::Null });
+        let empty = Accumulator { count: 0, sum: Sum::default(), best: Value::Null, distinct: BTreeSet::new() };
+        self.accumulators.resize(position + count, empty);
         Ok(position)
     }
 
@@ -71,6 +74,7 @@ impl Groups {
             let value = row.get(reducer.column);
             match (reducer.reduction, value.number()) {
                 (Reduction::Count, _) => accumulator.count += 1,
+                (Reduction::Distinct, _) => accumulator.offer(Reduction::Distinct, value, budget)?,
                 (Reduction::Sum | Reduction::Average, None) => {}
                 (Reduction::Sum | Reduction::Average, Some(number)) => {
                     accumulator.count += 1;
@@ -88,7 +92,10 @@ impl Groups {
             values.iter().for_each(|value| put_value(out, value));
             for accumulator in &self.accumulators[*position..][..self.grouping.reducers.len()] {
                 put_number(out, accumulator.count);
-                put_value(out, &accumulator.best);
+                match accumulator.distinct.is_empty() {
+                    true => put_value(out, &accumulator.best),
+                    false => put_list(out, accumulator.distinct.iter()),
+                }
                 put_number(out, accumulator.sum.0.len() as u64);
                 accumulator.sum.0.iter().for_each(|part| put_float(out, *part));
             }
@@ -124,6 +131,7 @@ impl Groups {
                     Reduction::Average if accumulator.count == 0 => Value::Null,
                     Reduction::Average => Value::of_number(accumulator.sum.rounded() / accumulator.count as f64),
                     Reduction::Minimum | Reduction::Maximum => std::mem::replace(&mut accumulator.best, Value::Null),
+                    Reduction::Distinct => Value::List(std::mem::take(&mut accumulator.distinct).into_iter().collect()),
                 });
             }
             rows.push(Row { values, ..Row::default() });
@@ -138,15 +146,30 @@ struct Accumulator {
     sum: Sum,
     /// The minimum or maximum.
     best: Value,
+    distinct: BTreeSet<Value>,
 }
 
 impl Accumulator {
     fn offer(&mut self, reduction: Reduction, value: &Value, budget: &mut Budget) -> Result<()> {
+        if reduction == Reduction::Distinct {
+            return self.list(value, budget);
+        }
         let is_better = if reduction == Reduction::Minimum { *value < self.best } else { *value > self.best };
         if value.exists() && (is_better || !self.best.exists()) {
-            budget.release(self.best.text().len());
-            budget.take(value.text().len())?;
+            budget.take(value.bytes())?;
+            budget.release(self.best.bytes());
             self.best = value.clone();
+        }
+        Ok(())
+    }
+
+    /// A list adds its elements.
+    fn list(&mut self, value: &Value, budget: &mut Budget) -> Result<()> {
+        for value in if let Value::List(all) = value { all } else { std::slice::from_ref(value) } {
+            if value.exists() && !self.distinct.contains(value) {
+                budget.take(size_of::<Value>() + value.bytes())?;
+                self.distinct.insert(value.clone());
+            }
         }
         Ok(())
     }

@@ -1,14 +1,14 @@
 //! A search on the client's node: its rounds, and the stages that need the rows of all partitions.
 
 use super::collector::{Collector, Kept, sort};
+use super::cursor::{Cursor, Finished};
 use super::groups::Groups;
 use super::plan::{Collection, Plan, Stage, Transform};
-use super::reply::{Cursor, Finished};
 use super::row::{Budget, Row};
-use super::wire::{Header, Round, read_statistics, read_totals};
+use super::wire::{CursorLease, Header, Round, read_statistics, read_totals};
 use super::{Kind, Request, malformed};
 use crate::index::Statistics;
-use crate::schema::{Totals, write_info};
+use crate::schema::{CursorCounts, Totals, write_info};
 use crate::{Error, Result};
 use bytes::Bytes;
 use larder_base::byte_reader::ByteReader;
@@ -18,6 +18,11 @@ use std::sync::Arc;
 /// From this offset on, no page reads the content of the rows before it.
 const DEEP_OFFSET: usize = 64;
 
+/// Partitions keep the content of a new cursor for this long, until its first page is fetched. Later they keep it this
+/// much longer than the cursor may be idle.
+const FIRST_KEEP_MS: u64 = 60_000;
+const KEEP_MARGIN_MS: u64 = 10_000;
+
 /// In each round, every partition answers once, in any order.
 pub struct Search {
     request: Arc<Request>,
@@ -26,23 +31,58 @@ pub struct Search {
     totals: Totals,
     statistics: Statistics,
     collector: Collector,
+    cursor_id: u64,
+    /// Set while the content of its page is fetched.
+    cursor: Option<Cursor>,
+    /// Whether all partitions are asked for each wanted row, since its owner did not have it.
+    asks_all: bool,
+}
+
+pub enum Outcome {
+    /// The reply is written.
+    Finished(Finished),
+    /// The rounds of this search must run first.
+    Continued(Box<Search>),
 }
 
 impl Search {
-    pub fn new(request: Arc<Request>, bytes_max: usize) -> Self {
+    /// A reply names `cursor_id` if a cursor remains.
+    pub fn new(request: Arc<Request>, cursor_id: u64, bytes_max: usize) -> Self {
         let round = match request.kind {
             Kind::Info => Round::Totals,
             _ if request.needs_statistics => Round::Statistics,
             _ => first_round_of_rows(&request.plan),
         };
-        let header = Header { round, distance_max: f64::INFINITY, statistics: None, after: None };
+        let lease = request.plan.deferred_columns.map(|_| CursorLease { id: cursor_id, keep_ms: FIRST_KEEP_MS });
         let collector = Collector::new(&request.plan.collection, None, bytes_max);
-        Self { request, bytes_max, header, totals: Totals::default(), statistics: Statistics::default(), collector }
+        let (header, totals, statistics) = (Header::new(round, lease), Totals::default(), Statistics::default());
+        Self { request, bytes_max, header, totals, statistics, collector, cursor_id, cursor: None, asks_all: false }
     }
 
-    /// The header for the next partition. An earlier one of this round is as correct, but may cause more work.
-    pub fn header(&self) -> Vec<u8> {
-        self.header.encode()
+    /// For a cursor whose page is turned: writes that, or fetches its content first.
+    pub fn resume(cursor: Cursor, bytes_max: usize, out: &mut ReplyBuffer) -> Result<Outcome> {
+        if !cursor.has_snapshots {
+            return cursor.write(bytes_max, out).map(Outcome::Finished);
+        }
+        let mut search = Self::of_content(&cursor, cursor.idle_limit().as_millis() as u64 + KEEP_MARGIN_MS, bytes_max);
+        (search.header.wanted, search.cursor) = (cursor.wanted(), Some(cursor));
+        Ok(Outcome::Continued(search.into()))
+    }
+
+    /// The round that ends the snapshots of a cursor, if it has any.
+    pub fn closing(cursor: &Cursor) -> Option<Self> {
+        cursor.has_snapshots.then(|| Self::of_content(cursor, 0, 0))
+    }
+
+    fn of_content(cursor: &Cursor, keep_ms: u64, bytes_max: usize) -> Self {
+        let header = Header::new(Round::Content, Some(CursorLease { id: cursor.id, keep_ms }));
+        Self { header, ..Self::new(Arc::clone(&cursor.request), cursor.id, bytes_max) }
+    }
+
+    /// The header for the next partition, which `owns` some keys. An earlier one of this round is as correct, but may
+    /// cause more work.
+    pub fn header(&self, owns: &dyn Fn(&[u8]) -> bool) -> Vec<u8> {
+        self.header.encode(&|key| self.asks_all || owns(key))
     }
 
     /// Merges a partition's answer. After an error, the round must be restarted or given up.
@@ -55,6 +95,7 @@ impl Search {
             Round::Totals => self.totals.add(&read_totals(input).ok_or_else(malformed)?),
             Round::Statistics => self.statistics.add(&read_statistics(input).ok_or_else(malformed)?),
             Round::Ranks | Round::Rows => self.collector.absorb(input)?,
+            Round::Content => self.cursor.iter_mut().try_for_each(|it| it.absorb(input, &mut self.collector.budget))?,
         }
         // Until k matches are known, those beyond the page still add to the total.
         if self.request.plan.nearest.is_some_and(|count| self.collector.total >= count as u64)
@@ -66,8 +107,11 @@ impl Search {
         if input.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 
-    /// Forgets the answers of this round.
+    /// Forgets the answers of this round, apart from the content of a cursor's rows.
     pub fn restart_round(&mut self) {
+        if let Some(cursor) = &self.cursor {
+            return self.header.wanted = cursor.wanted();
+        }
         self.header.distance_max = f64::INFINITY;
         self.totals = Totals::default();
         self.statistics = Statistics::default();
@@ -85,6 +129,10 @@ impl Search {
                 self.header.after = Some(top.select(window.offset - 1).clone());
                 self.header.round = Round::Rows;
             }
+            // A key that has migrated since has left its old value behind.
+            (Round::Content, ..) if !self.asks_all && self.cursor.iter().any(|it| !it.wanted().is_empty()) => {
+                self.asks_all = true;
+            }
             _ => return false,
         }
         self.restart_round();
@@ -93,17 +141,22 @@ impl Search {
 
     /// The estimated nanoseconds of [`Self::finish`].
     pub fn finish_cost(&self) -> u64 {
+        if let Some(cursor) = &self.cursor {
+            return cursor.write_cost();
+        }
         let plan = &self.request.plan;
         let per_row = 500 + 100 * plan.outputs.len() as u64 + plan.later_cost;
         per_row.saturating_mul(self.collector.len() as u64).saturating_add(self.collector.budget.used() as u64 / 4)
     }
 
-    /// Writes the reply, or nothing if it fails. The reply names `cursor_id` if a cursor remains.
-    pub fn finish(self, cursor_id: u64, out: &mut ReplyBuffer) -> Result<Finished> {
+    /// Writes the reply, or nothing if it fails or is continued.
+    pub fn finish(self, cursors: &dyn Fn() -> CursorCounts, out: &mut ReplyBuffer) -> Result<Outcome> {
         let Request { kind, record, schema, plan, .. } = &*self.request;
-        if *kind == Kind::Info {
-            write_info(&record.name, schema, &self.totals, out);
-            return Ok(Finished::default());
+        if let Some(cursor) = self.cursor {
+            return cursor.write(self.bytes_max, out).map(Outcome::Finished);
+        } else if *kind == Kind::Info {
+            write_info(&record.name, schema, &self.totals, cursors(), out);
+            return Ok(Outcome::Finished(Finished::default()));
         }
         // The stages below cannot be interrupted, so they begin only if they can end in time.
         let cost = u128::from(plan.later_cost) * self.collector.len() as u128;
@@ -120,7 +173,7 @@ impl Search {
             },
         };
         plan.later.iter().try_for_each(|stage| table.run(stage))?;
-        Ok(Cursor::new(self.request, table.rows, table.total, self.bytes_max)?.read(None, cursor_id, out))
+        Self::resume(Cursor::new(self.request, self.cursor_id, table.rows, table.total), self.bytes_max, out)
     }
 }
 

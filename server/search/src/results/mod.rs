@@ -9,8 +9,10 @@
 //! ```
 
 mod collector;
+mod cursor;
 mod expression;
 mod groups;
+mod loader;
 mod merge;
 mod options;
 mod partition;
@@ -23,10 +25,10 @@ mod source;
 mod tests;
 mod wire;
 
-pub use merge::Search;
-pub use reply::{Cursor, Finished};
+pub use cursor::{Cursor, Finished};
+pub use merge::{Outcome, Search};
+pub use partition::{Advance, Task};
 pub use request::{Kind, Request};
-pub use wire::{header_distance_max, header_needs_vectors};
 
 use crate::Error;
 

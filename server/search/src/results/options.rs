@@ -3,6 +3,8 @@
 use super::groups::Reduction;
 use super::row::parse_number;
 use super::{Kind, shown};
+use crate::compat::Grammar;
+use crate::query::Restriction;
 use crate::{Error, Result};
 use larder_protocol::Args;
 use std::time::Duration;
@@ -17,6 +19,8 @@ const IDLE_MAX: Duration = Duration::from_secs(300);
 #[derive(Default)]
 pub(super) struct Options<'a> {
     pub query: &'a [u8],
+    pub grammar: Grammar,
+    pub restrictions: Vec<Restriction<'a>>,
     pub dialect: u8,
     pub parameters: Vec<(&'a [u8], &'a [u8])>,
     pub is_verbatim: bool,
@@ -85,13 +89,14 @@ pub(super) struct CursorOptions {
 }
 
 impl<'a> Options<'a> {
-    pub fn parse(kind: Kind, args: Args<'a>) -> Result<Self> {
+    pub fn parse(kind: Kind, args: Args<'a>, grammar: Grammar) -> Result<Self> {
         let mut words = Words { rest: args, option: b"the query" };
-        let mut options = Self { query: words.word()?, dialect: 1, timeout: Some(TIMEOUT_DEFAULT), ..Self::default() };
+        let mut options =
+            Self { query: words.word()?, grammar, dialect: 1, timeout: Some(TIMEOUT_DEFAULT), ..Self::default() };
         while !words.rest.is_empty() {
             words.option = words.word()?;
             options.parse_option(kind, &mut words)?;
-            if options.pipeline.len() > ITEMS_MAX {
+            if options.pipeline.len() + options.restrictions.len() > ITEMS_MAX {
                 return Err(words.expected(&format!("at most {ITEMS_MAX} clauses")));
             }
         }
@@ -118,6 +123,9 @@ impl<'a> Options<'a> {
             }
             // Counts are always exact.
             (_, b"WITHCOUNT") => {}
+            (_, b"WITHOUTCOUNT") => self.grammar.require_current("WITHOUTCOUNT")?,
+            (Search, b"FILTER") => self.restrict(Restriction::Numeric(words.words()?), "FILTER")?,
+            (Search, b"GEOFILTER") => self.restrict(Restriction::Geo(words.words()?), "GEOFILTER")?,
             (Search, b"WITHSCORES") | (Aggregate, b"ADDSCORES") => self.shows_scores = true,
             (Search, b"NOCONTENT") => self.omits_content = true,
             (Search, b"RETURN") => self.returned.get_or_insert_default().extend(words.loads(Words::word)?),
@@ -131,22 +139,14 @@ impl<'a> Options<'a> {
                 self.pipeline.push(Clause::Apply { expression, name: words.alias()?.unwrap_or(expression) });
             }
             (Aggregate, b"FILTER") => self.pipeline.push(Clause::Filter(words.word()?)),
-            (Aggregate, b"GROUPBY") => self.pipeline.push(words.group()?),
-            (Aggregate, b"SORTBY") => {
-                let (mut list, mut order) = (words.list()?, Vec::new());
-                // node-redis counts MAX among the arguments of the list.
-                while !(list.rest.is_empty() || !order.is_empty() && list.rest.len() == 2 && list.skip("MAX")) {
-                    order.push(list.order()?);
-                }
-                self.pipeline.push(Clause::Sort(order));
-                let max = if list.rest.is_empty() { words.skip("MAX").then_some(words) } else { Some(&mut list) };
-                if let Some(count @ 1..) = max.map(Words::count).transpose()? {
-                    self.pipeline.push(Clause::Limit(Window { offset: 0, count }));
-                }
-            }
+            (Aggregate, b"GROUPBY") => self.pipeline.push(words.group(self.grammar)?),
+            (Aggregate, b"SORTBY") => self.parse_sort(words)?,
             (Aggregate, b"LIMIT") => match words.window()? {
                 Window { offset: 1.., count: 0 } => return Err(words.expected("an offset of 0 if the count is 0")),
-                window => self.pipeline.push(Clause::Limit(window)),
+                window => {
+                    self.take_limit();
+                    self.pipeline.push(Clause::Limit(window));
+                }
             },
             (Aggregate, b"WITHCURSOR") => self.cursor = Some(words.cursor()?),
             _ => {
@@ -155,6 +155,44 @@ impl<'a> Options<'a> {
                 return Err(Error(format!("ERR the argument '{option}' of {command} is not supported: {advice}")));
             }
         }
+        Ok(())
+    }
+
+    fn restrict(&mut self, restriction: Restriction<'a>, option: &str) -> Result<()> {
+        self.restrictions.push(restriction);
+        self.grammar.require_current(option)
+    }
+
+    /// Removes the limit of the last step. A SORTBY and the limits next to it are one step, which sorts first, and whose
+    /// last limit counts.
+    fn take_limit(&mut self) -> Option<Window> {
+        let at = self.last_step().filter(|_| self.grammar.is_current())?;
+        let Clause::Limit(window) = self.pipeline[at] else { return None };
+        self.pipeline.remove(at);
+        Some(window)
+    }
+
+    fn last_step(&self) -> Option<usize> {
+        self.pipeline.iter().rposition(|clause| !matches!(clause, Clause::Load(_) | Clause::LoadAll))
+    }
+
+    fn parse_sort(&mut self, words: &mut Words<'a>) -> Result<()> {
+        let (mut list, mut order) = (words.list()?, Vec::new());
+        // node-redis counts MAX among the arguments of the list.
+        while !(list.rest.is_empty() || !order.is_empty() && list.rest.len() == 2 && list.skip("MAX")) {
+            order.push(list.order()?);
+        }
+        let mut window = self.take_limit();
+        // A second SORTBY begins a step of its own.
+        if self.last_step().is_some_and(|at| matches!(self.pipeline[at], Clause::Sort(_))) {
+            self.pipeline.extend(window.take().map(Clause::Limit));
+        }
+        let max = if list.rest.is_empty() { words.skip("MAX").then_some(words) } else { Some(&mut list) };
+        if let Some(count @ 1..) = max.map(Words::count).transpose()? {
+            window = Some(Window { offset: window.map_or(0, |window| window.offset), count });
+        }
+        self.pipeline.push(Clause::Sort(order));
+        self.pipeline.extend(window.map(Clause::Limit));
         Ok(())
     }
 
@@ -187,6 +225,11 @@ impl<'a> Words<'a> {
         let word = self.rest.get(0).ok_or_else(|| self.expected("another argument"))?;
         self.rest = self.rest.from(1);
         Ok(word)
+    }
+
+    fn words<const N: usize>(&mut self) -> Result<[&'a [u8]; N]> {
+        let mut words = [&[][..]; N];
+        words.iter_mut().try_for_each(|word| self.word().map(|next| *word = next)).map(|()| words)
     }
 
     fn skip(&mut self, keyword: &str) -> bool {
@@ -255,7 +298,7 @@ impl<'a> Words<'a> {
         Ok(window)
     }
 
-    fn group(&mut self) -> Result<Clause<'a>> {
+    fn group(&mut self, grammar: Grammar) -> Result<Clause<'a>> {
         let (properties, mut reducers) = (self.list()?.all(Self::property)?, Vec::new());
         while self.skip("REDUCE") {
             self.option = self.word()?;
@@ -265,6 +308,7 @@ impl<'a> Words<'a> {
                 b"AVG" => Reduction::Average,
                 b"MIN" => Reduction::Minimum,
                 b"MAX" => Reduction::Maximum,
+                b"TOLIST" => grammar.require_current("TOLIST").map(|()| Reduction::Distinct)?,
                 _ => return Err(Error(format!("ERR the reducer '{}' is not supported", shown(self.option)))),
             };
             let property = match (reduction, &self.list()?.all(Self::property)?[..]) {

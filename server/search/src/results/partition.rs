@@ -1,152 +1,305 @@
-//! A partition's part of a search.
+//! A partition's part of a search, in slices.
+//!
+//! ```text
+//! prepare ... prepare     begin                      advance ... advance       answer
+//! any state               one instant: the matches   their rows, as of then    no lock
+//! ```
 
 use super::collector::{Collector, Kept};
-use super::row::{Budget, ColumnNo, Row, Value};
-use super::source::{Origin, Source};
-use super::wire::{Header, Round, put_statistics, put_totals};
+use super::loader::{Loader, Saver};
+use super::row::{Row, Value};
+use super::wire::{CursorLease, Header, Round, digest, put_row, put_statistics, put_totals};
 use super::{Request, malformed};
-use crate::index::{self, Matches, Reader};
-use crate::schema::KeyType;
-use crate::{DocumentNo, Error, Result};
-use larder_keyspace::Keyspace;
-use std::ops::Range;
+use crate::Result;
+use crate::index::{Content, Inquiry, OpenSnapshot, Preparation, Progress, Reader, RowSaver, Snapshots};
+use std::sync::Arc;
 
-/// The estimated work between two looks at the clock.
-const COST_BETWEEN_CHECKS: u64 = 20_000;
-/// The cost of a page of up to this many rows is estimated as if it were full.
-const SMALL_PAGE_ROWS: usize = 100;
+/// For each region, a cursor gets this much content at once. So a small one needs no snapshot.
+const INLINE_BYTES: usize = 16 << 10;
+/// Content up to this size takes no more memory than its digest would.
+const SMALL_CONTENT_BYTES: usize = 64;
+/// How many rows of a cursor are looked up together.
+const FETCHED_KEYS: usize = 32;
+
+/// The state of a task after a hold of the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Advance {
+    /// [`Task::prepare`] comes next.
+    Unprepared,
+    /// [`Task::advance`] comes next.
+    Reading,
+    Answered,
+    /// Its snapshot is gone. The step must begin again.
+    Lost,
+}
+
+/// What is left after the matches are found.
+enum Stage {
+    /// The rows of the snapshots from this one on.
+    Collecting(usize),
+    /// For each snapshot, the positions of the collected rows that lack their content.
+    Completing(Vec<Vec<usize>>),
+    /// The wanted rows from this one on.
+    Fetching(usize),
+    Answered,
+}
+
+pub struct Task {
+    request: Arc<Request>,
+    header: Header,
+    bytes_max: usize,
+    /// Identifies what the shards remember for it.
+    owner: Arc<()>,
+    preparation: Preparation,
+    snapshots: Snapshots,
+    stage: Stage,
+    collector: Collector,
+    inline_bytes_left: usize,
+    /// The answer, without the collector's part.
+    out: Vec<u8>,
+}
+
+fn inquiry<'a>(request: &'a Request, header: &'a Header, owner: &'a Arc<()>) -> Option<Inquiry<'a>> {
+    let (counts_words, statistics) = (header.round == Round::Statistics, header.statistics.as_ref());
+    Some(Inquiry { owner, query: request.query()?, counts_words, statistics, distance_max: header.distance_max })
+}
 
 impl Request {
-    /// The estimated nanoseconds of [`Self::answer`].
-    pub fn cost(&self, keyspace: &Keyspace, header: &[u8]) -> u64 {
-        let with = |cost_per_match| index::cost(keyspace, &self.record, self.query().map(|it| &**it), cost_per_match);
-        if !super::header_needs_vectors(header) || self.plan.only_counts() {
-            return with(0);
+    /// Does a whole [`Task`] under one hold. The reader's meter must have no limit.
+    pub fn answer(self: &Arc<Self>, header: &[u8], reader: &mut Reader<'_>, bytes_max: usize) -> Result<Vec<u8>> {
+        let mut task = Task::new(Arc::clone(self), header, bytes_max)?;
+        match task.begin(reader)? {
+            Advance::Answered => Ok(task.take_answer()()),
+            _ => Err(crate::Error::timeout()),
         }
-        let (early, content) = self.plan.sources.split_at(self.plan.early_columns);
-        let read_cost = |sources: &[Source]| match sources.iter().any(|source| source.needs_document()) {
-            true => self.read_cost(sources) + index::content_cost(keyspace, &self.record),
-            false => self.read_cost(sources),
+    }
+}
+
+impl Task {
+    /// For the round that the header names. Without a header, it can only be prepared.
+    pub fn new(request: Arc<Request>, header: &[u8], bytes_max: usize) -> Result<Self> {
+        let header = match header {
+            [] => Header::new(Round::Statistics, None),
+            _ => Header::decode(header).ok_or_else(malformed)?,
         };
-        let (per_match, per_row) = (self.plan.early_cost + read_cost(early), 200 + read_cost(content));
-        match self.plan.window() {
-            None => with(per_match),
-            Some(window) if window.end() > SMALL_PAGE_ROWS => with(per_match + per_row),
-            Some(window) => with(per_match).saturating_add(per_row * window.end() as u64),
+        let (owner, preparation, snapshots, out) = Default::default();
+        let (collector, stage) = (Collector::new(&request.plan.collection, None, 0), Stage::Answered);
+        Ok(Self {
+            request,
+            header,
+            bytes_max,
+            owner,
+            preparation,
+            snapshots,
+            stage,
+            collector,
+            inline_bytes_left: 0,
+            out,
+        })
+    }
+
+    /// Whether it needs a built index. Rows of a cursor are read by their keys.
+    pub fn needs_index(&self) -> bool {
+        self.header.round != Round::Content
+    }
+
+    /// Does a slice of what needs no consistent state.
+    pub fn prepare(&mut self, reader: &mut Reader<'_>) -> Result<Progress> {
+        if !self.needs_index() {
+            return Ok(Progress::Ready);
+        }
+        self.preparation.step(reader, inquiry(&self.request, &self.header, &self.owner))
+    }
+
+    /// See [`Progress::Scanning`].
+    pub fn scan(&mut self) -> bool {
+        self.preparation.scan()
+    }
+
+    /// The estimated nanoseconds that [`Self::begin`] takes beyond its meter's budget.
+    pub fn unsliced_cost(&self) -> u64 {
+        self.preparation.unsliced_cost
+    }
+
+    /// Finds the matches of this instant, and reads their rows while the meter lasts.
+    pub fn begin(&mut self, reader: &mut Reader<'_>) -> Result<Advance> {
+        let (round, plan) = (self.header.round, &self.request.plan);
+        self.collector = Collector::new(&plan.collection, self.header.after.clone(), self.bytes_max);
+        (self.out, self.stage) = (vec![round as u8], Stage::Answered);
+        self.inline_bytes_left = INLINE_BYTES * usize::from(reader.keyspace.regions());
+        let begun = match (round, inquiry(&self.request, &self.header, &self.owner)) {
+            (Round::Totals, _) => reader.totals()?.map(|totals| put_totals(&mut self.out, &totals)),
+            (_, None) => return Err(malformed()),
+            (Round::Statistics, Some(inquiry)) => {
+                reader.statistics(inquiry)?.map(|it| put_statistics(&mut self.out, &it))
+            }
+            (Round::Content, _) => {
+                self.stage = Stage::Fetching(0);
+                Some(())
+            }
+            (Round::Ranks | Round::Rows, Some(inquiry)) => {
+                let saver = || {
+                    Arc::new(Saver { request: Arc::clone(&self.request), bytes_max: self.bytes_max })
+                        as Arc<dyn RowSaver>
+                };
+                reader.find(inquiry, (!plan.only_counts()).then(saver))?.map(|snapshots| {
+                    self.collector.total = if plan.only_counts() { snapshots.matches } else { 0 };
+                    (self.snapshots, self.stage) = (snapshots, Stage::Collecting(0));
+                })
+            }
+        };
+        if begun.is_none() {
+            self.preparation = Preparation::thorough();
+            return Ok(Advance::Unprepared);
+        }
+        self.advance(reader)
+    }
+
+    /// Reads rows while the meter lasts.
+    pub fn advance(&mut self, reader: &mut Reader<'_>) -> Result<Advance> {
+        loop {
+            let next = match std::mem::replace(&mut self.stage, Stage::Answered) {
+                Stage::Collecting(first) => self.collect(reader, first)?,
+                Stage::Completing(positions) => self.complete(reader, positions)?,
+                Stage::Fetching(first) => Some(self.fetch(reader, first)?),
+                Stage::Answered => return Ok(Advance::Answered),
+            };
+            let Some(next) = next else { return Ok(Advance::Lost) };
+            self.stage = next;
+            if reader.meter.is_spent() && !matches!(self.stage, Stage::Answered) {
+                return reader.meter.check_time().map(|()| Advance::Reading);
+            }
         }
     }
 
-    fn read_cost(&self, sources: &[Source]) -> u64 {
-        let stored = if self.schema.key_type == KeyType::Json { 1500 } else { 300 };
-        sources.iter().map(|source| if source.needs_document() { stored } else { 10 }).sum()
+    /// It visits the later snapshots too, so that their saved rows do not pile up.
+    fn collect(&mut self, reader: &mut Reader<'_>, start: usize) -> Result<Option<Stage>> {
+        let (plan, collector, meter) = (&self.request.plan, &mut self.collector, reader.meter);
+        let (mut loader, mut row) = (Loader { request: &self.request, meter, buffer: Vec::new() }, Row::default());
+        let has_content = self.header.round == Round::Rows && plan.early_columns < plan.sources.len();
+        let mut first = start;
+        for position in start..self.snapshots.count() {
+            let is_read = reader.open(&self.snapshots, position, &mut |mut snapshot| {
+                snapshot.read_on(meter, &mut |place| {
+                    meter.spend(plan.early_cost);
+                    let mut budget = collector.budget;
+                    loader.read(place, 0..plan.early_columns, plan.window().is_some(), &mut row, &mut budget)?;
+                    for transform in &plan.transforms {
+                        if !transform.run(&mut row, &mut budget)? {
+                            return Ok(false);
+                        }
+                    }
+                    row.snapshot = position;
+                    Ok(collector.add(&mut row)? && has_content)
+                })
+            })?;
+            let Some(is_read) = is_read else { return Ok(None) };
+            first += usize::from(is_read && position == first);
+        }
+        Ok(Some(match &collector.kept {
+            _ if first < self.snapshots.count() => Stage::Collecting(first),
+            Kept::Top(top) if has_content => {
+                let mut positions = vec![Vec::new(); first];
+                top.rows.iter().enumerate().for_each(|(at, row)| positions[row.snapshot].push(at));
+                Stage::Completing(positions)
+            }
+            _ => Stage::Answered,
+        }))
     }
 
-    /// Runs the round that the header names, and returns what [`super::Search::absorb`] takes.
-    pub fn answer(&self, header: &[u8], reader: &mut Reader<'_>, bytes_max: usize) -> Result<Vec<u8>> {
-        let header = Header::decode(header).ok_or_else(malformed)?;
-        let mut out = Vec::with_capacity(16);
-        out.push(header.round as u8);
-        match (header.round, self.query()) {
-            (Round::Totals, _) => put_totals(&mut out, &reader.totals()?),
-            (_, None) => return Err(malformed()),
-            (Round::Statistics, Some(query)) => put_statistics(&mut out, &reader.statistics(query)?),
-            (round, Some(query)) => {
-                let mut collector = Collector::new(&self.plan.collection, header.after, bytes_max);
-                let mut loader = Loader { request: self, is_overdue: reader.is_overdue, buffer: Vec::new(), work: 0 };
-                reader.matches(query, header.statistics.as_ref(), header.distance_max, &mut |matches| {
-                    loader.collect(matches, &mut collector)?;
-                    loader.complete(matches, &mut collector, round)
-                })?;
+    fn complete(&mut self, reader: &mut Reader<'_>, mut positions: Vec<Vec<usize>>) -> Result<Option<Stage>> {
+        let (snapshots, meter, now) = (std::mem::take(&mut self.snapshots), reader.meter, reader.now);
+        let (request, mut is_lost) = (Arc::clone(&self.request), false);
+        let mut loader = Loader { request: &request, meter, buffer: Vec::new() };
+        while let Some(mut left) = positions.pop_if(|_| !is_lost && !meter.is_spent()) {
+            if left.is_empty() {
+                continue;
+            }
+            let is_intact = reader.open(&snapshots, positions.len(), &mut |mut snapshot| {
+                while let Some(at) = left.pop_if(|_| !meter.is_spent()) {
+                    if !self.complete_row(&mut snapshot, &mut loader, at)? {
+                        return Ok(false);
+                    }
+                }
+                if let Some(CursorLease { id, keep_ms }) = self.header.cursor.filter(|_| left.is_empty()) {
+                    snapshot.pass_to_cursor(id, now.saturating_add(keep_ms));
+                }
+                Ok(true)
+            })?;
+            is_lost = is_intact != Some(true);
+            positions.push(left);
+        }
+        self.snapshots = snapshots;
+        let next = if positions.is_empty() { Stage::Answered } else { Stage::Completing(positions) };
+        Ok((!is_lost).then_some(next))
+    }
+
+    /// Reads the content of a collected row, or for a cursor perhaps only its digest. False if the snapshot lacks it.
+    fn complete_row(&mut self, snapshot: &mut OpenSnapshot<'_>, loader: &mut Loader<'_>, at: usize) -> Result<bool> {
+        let (Collector { kept: Kept::Top(top), budget, .. }, plan) = (&mut self.collector, &self.request.plan) else {
+            return Ok(false);
+        };
+        let (row, deferred) = (&mut top.rows[at], plan.deferred_columns.filter(|_| self.header.cursor.is_some()));
+        let key = std::mem::take(&mut row.key);
+        let is_found = snapshot.read_again(&key, &mut |place| {
+            loader.read(place, plan.early_columns..plan.sources.len(), false, row, budget)?;
+            let Some(first) = deferred else { return Ok(false) };
+            let bytes: usize = row.values[first..].iter().map(Value::bytes).sum();
+            if bytes <= self.inline_bytes_left.max(SMALL_CONTENT_BYTES) {
+                self.inline_bytes_left = self.inline_bytes_left.saturating_sub(bytes);
+                return Ok(false);
+            }
+            let digest = digest(&row.values.split_off(first));
+            row.values.push(Value::Deferred(digest));
+            budget.release(bytes - size_of::<Value>());
+            Ok(true)
+        });
+        row.key = key;
+        is_found
+    }
+
+    /// Answers with the content of those wanted rows that are here, and are still or have been saved as they were.
+    fn fetch(&mut self, reader: &mut Reader<'_>, first: usize) -> Result<Stage> {
+        let plan = &self.request.plan;
+        let (Some(lease), Some(deferred)) = (self.header.cursor, plan.deferred_columns) else {
+            return Err(malformed());
+        };
+        let wanted = &self.header.wanted[first..self.header.wanted.len().min(first + FETCHED_KEYS)];
+        let (keys, mut is_sent) = (Vec::from_iter(wanted.iter().map(|(key, _)| &key[..])), [false; FETCHED_KEYS]);
+        let loader = Loader { request: &self.request, meter: reader.meter, buffer: Vec::new() };
+        reader.fetch(lease.id, reader.now.saturating_add(lease.keep_ms), &keys, &mut |at, content| {
+            let (mut row, mut budget, columns) = (Row::default(), self.collector.budget, deferred..plan.sources.len());
+            match content {
+                _ if is_sent[at] => return Ok(()),
+                Content::Saved(saved) => loader.read_saved(saved, columns, &mut row, &mut budget)?,
+                Content::Current(document) => loader.read_from(None, Some(document), columns, &mut row, &mut budget)?,
+            }
+            let row = Row { key: keys[at].to_vec(), values: row.values.split_off(deferred), snapshot: 0 };
+            if digest(&row.values) == wanted[at].1 {
+                (is_sent[at], self.collector.budget) = (true, budget);
+                put_row(&mut self.out, &row);
+            }
+            Ok(())
+        })?;
+        let next = first + wanted.len();
+        Ok(if next < self.header.wanted.len() { Stage::Fetching(next) } else { Stage::Answered })
+    }
+
+    /// The estimated nanoseconds of encoding the answer.
+    pub fn answer_cost(&self) -> u64 {
+        100 * self.collector.len() as u64 + self.collector.budget.used() as u64 / 2
+    }
+
+    /// Returns the work of encoding what [`super::Search::absorb`] takes.
+    pub fn take_answer(&mut self) -> impl FnOnce() -> Vec<u8> + Send + use<> {
+        let collector = std::mem::replace(&mut self.collector, Collector::new(&self.request.plan.collection, None, 0));
+        let (mut out, has_rows) =
+            (std::mem::take(&mut self.out), matches!(self.header.round, Round::Ranks | Round::Rows));
+        move || {
+            if has_rows {
                 collector.encode(&mut out);
             }
+            out
         }
-        Ok(out)
-    }
-}
-
-/// Makes rows of matches.
-struct Loader<'a> {
-    request: &'a Request,
-    is_overdue: &'a dyn Fn() -> bool,
-    /// For a compressed document.
-    buffer: Vec<u8>,
-    /// The cost since the last look at the clock.
-    work: u64,
-}
-
-impl Loader<'_> {
-    fn collect(&mut self, matches: &Matches<'_>, collector: &mut Collector) -> Result<()> {
-        let plan = &self.request.plan;
-        if plan.only_counts() {
-            collector.total += matches.documents().len();
-            return Ok(());
-        }
-        let mut row = Row::default();
-        'matches: for number in matches.documents() {
-            self.spend(plan.early_cost)?;
-            let mut budget = collector.budget;
-            self.read(matches, number, 0..plan.early_columns, &mut row, &mut budget)?;
-            for transform in &plan.transforms {
-                if !transform.run(&mut row, &mut budget)? {
-                    continue 'matches;
-                }
-            }
-            if plan.window().is_some() {
-                matches.key(number).clone_into(&mut row.key);
-                row.unread = Some(number);
-            }
-            collector.add(&mut row)?;
-        }
-        Ok(())
-    }
-
-    /// Reads the content of this region's rows that are among the best so far.
-    fn complete(&mut self, matches: &Matches<'_>, collector: &mut Collector, round: Round) -> Result<()> {
-        let Kept::Top(top) = &mut collector.kept else { return Ok(()) };
-        top.trim(&mut collector.budget);
-        let plan = &self.request.plan;
-        for row in &mut top.rows {
-            if round == Round::Rows
-                && let Some(number) = row.unread.take()
-            {
-                self.read(matches, number, plan.early_columns..plan.sources.len(), row, &mut collector.budget)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn read(
-        &mut self,
-        matches: &Matches<'_>,
-        number: DocumentNo,
-        columns: Range<ColumnNo>,
-        row: &mut Row,
-        budget: &mut Budget,
-    ) -> Result<()> {
-        let Request { schema, plan, .. } = self.request;
-        let sources = &plan.sources[columns.clone()];
-        self.spend(self.request.read_cost(sources))?;
-        budget.take(sources.len() * size_of::<Value>())?;
-        row.widen(columns.end);
-        let needs_document = sources.iter().any(|source| source.needs_document());
-        let document = if needs_document { matches.document(number, &mut self.buffer) } else { None };
-        let origin = Origin { schema, selectors: &plan.selectors, matches, number, document };
-        for (position, (value, source)) in row.values[columns].iter_mut().zip(sources).enumerate() {
-            // Each of many paths may visit all of a large document.
-            if position % 16 == 15 && (self.is_overdue)() {
-                return Err(Error::timeout());
-            }
-            *value = origin.read(*source, budget)?;
-        }
-        Ok(())
-    }
-
-    fn spend(&mut self, cost: u64) -> Result<()> {
-        self.work += cost;
-        if self.work < COST_BETWEEN_CHECKS {
-            return Ok(());
-        }
-        self.work = 0;
-        if (self.is_overdue)() { Err(Error::timeout()) } else { Ok(()) }
     }
 }

@@ -1,7 +1,7 @@
 //! Turns options into stages over numbered columns, and divides them between the partitions and the client's node.
 
 use super::expression::Expression;
-use super::groups::{Grouping, Reducer};
+use super::groups::{Grouping, Reducer, Reduction};
 use super::options::{Clause, Load, Options, Order, Reduce, Window};
 use super::row::{Budget, ColumnNo, Row, SortKey, Value};
 use super::source::{Purpose, Source};
@@ -24,6 +24,9 @@ pub(super) struct Plan {
     pub sources: Vec<Source>,
     /// How many columns are read for every match. The others are content, which only collected rows get.
     pub early_columns: usize,
+    /// For a cursor: the first of the columns that only the reply needs from the document. Partitions may keep them
+    /// until their rows are read.
+    pub deferred_columns: Option<ColumnNo>,
     /// What partitions do before they collect a row.
     pub transforms: Vec<Transform>,
     pub collection: Collection,
@@ -71,10 +74,10 @@ impl Transform {
     /// Returns whether the row stays.
     pub fn run(&self, row: &mut Row, budget: &mut Budget) -> Result<bool> {
         match self {
-            Self::Filter(expression) => Ok(expression.evaluate(row).is_true()),
+            Self::Filter(expression) => Ok(expression.evaluate(row)?.is_true()),
             Self::Apply(expression, column) => {
-                let value = expression.evaluate(row);
-                budget.take(value.text().len() + (column + 1).saturating_sub(row.values.len()) * size_of::<Value>())?;
+                let value = expression.evaluate(row)?;
+                budget.take(value.bytes() + column.saturating_sub(row.values.len()) * size_of::<Value>())?;
                 let value = value.or_null();
                 row.set(*column, value);
                 Ok(true)
@@ -111,7 +114,26 @@ impl Plan {
         } else {
             planner.aggregate(options)?;
         }
-        Ok(planner.finish())
+        Ok(planner.finish(options.cursor.is_some() && options.grammar.is_current()))
+    }
+
+    /// For FT.TAGVALS: one group, which lists the tags of all documents.
+    pub fn of_tags(schema: &Schema, name: &[u8]) -> Result<Self> {
+        let field = schema.field_named(name).ok_or_else(|| Error("No such field".into()))?;
+        if !matches!(schema.fields[field].kind, FieldKind::Tag { .. }) {
+            return Err(Error("Not a tag field".into()));
+        }
+        let grouping =
+            Grouping { columns: Vec::new(), reducers: vec![Reducer { reduction: Reduction::Distinct, column: 0 }] };
+        let collection = Collection::Groups(Arc::new(grouping));
+        Ok(Self {
+            sources: vec![Source::Tags(field)],
+            early_columns: 1,
+            collection,
+            is_grouped: true,
+            early_cost: 300,
+            ..Self::default()
+        })
     }
 
     /// The rows that the collector passes on, unless it groups them.
@@ -161,9 +183,14 @@ impl Planner<'_> {
                 self.load(std::slice::from_ref(load))?;
             }
             order.push(self.sort_key(by)?);
-        } else if query.has_words() {
-            order.push(SortKey { column: self.column(Source::Score), is_descending: true });
-            order.extend(self.plan.nearest.map(|_| SortKey { column: 0, is_descending: false }));
+        } else {
+            if query.has_words() {
+                order.push(SortKey { column: self.column(Source::Score), is_descending: true });
+            }
+            let range = (!query.vectors.is_empty() && options.grammar.is_current()).then_some(0);
+            if let Some(clause) = query.nearest.or(range) {
+                order.push(SortKey { column: self.column(Source::Distance(clause)), is_descending: false });
+            }
         }
         if window.count > 0 {
             self.sort(order);
@@ -220,15 +247,25 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn finish(mut self) -> Plan {
+    fn finish(mut self, may_defer: bool) -> Plan {
         if !self.has_collector {
             self.push(Stage::Collect(Collection::default()));
         }
-        for (name, binding) in std::mem::take(&mut self.properties) {
+        let (mut properties, mut deferred) = (std::mem::take(&mut self.properties), None);
+        if may_defer && !self.plan.is_grouped {
+            for (_, binding) in &mut properties {
+                if let Binding::Source(source) = *binding {
+                    *binding = Binding::Column(self.column(source));
+                }
+            }
+            deferred = Some(self.plan.sources.len());
+        }
+        for (name, binding) in properties {
             let column = self.column_of(binding, Purpose::Reply);
             self.plan.outputs.push((name, column));
         }
         self.plan.everything = self.loads_all.then(|| self.column(Source::Everything));
+        self.plan.deferred_columns = deferred.filter(|first| *first < self.plan.sources.len());
         self.plan
     }
 

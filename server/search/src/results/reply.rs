@@ -1,78 +1,25 @@
-//! Replies in RESP2 and RESP3, at once or through a cursor.
+//! Replies in RESP2 and RESP3.
 
 use super::plan::Plan;
-use super::row::{Budget, Row, Value};
+use super::row::{Row, Value};
 use super::{Kind, Request};
-use crate::Result;
-use bytes::Bytes;
 use larder_base::byte_reader::ByteReader;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
-use std::sync::Arc;
-use std::time::Duration;
 
-#[derive(Default)]
-pub struct Finished {
-    /// The keys of the rows in the reply.
-    pub used: Vec<Bytes>,
-    /// Set if rows remain.
-    pub cursor: Option<Cursor>,
-}
-
-/// The final rows that the client has not read yet.
-pub struct Cursor {
-    request: Arc<Request>,
-    rows: std::vec::IntoIter<Row>,
-    total: u64,
-    bytes: usize,
-}
-
-impl Cursor {
-    /// Fails if the reply with all rows would be too large. It repeats each name in each row.
-    pub(super) fn new(request: Arc<Request>, mut rows: Vec<Row>, total: u64, bytes_max: usize) -> Result<Self> {
-        let (plan, mut reply, mut bytes) = (&request.plan, Budget::new(bytes_max), size_of::<Request>());
-        for row in &rows {
-            let named: usize = plan.outputs.iter().map(|(name, column)| name.len() + row.get(*column).bytes()).sum();
-            reply.take(row.key.len() + named + plan.everything.map_or(0, |column| row.get(column).bytes()))?;
-            bytes += row.bytes();
-        }
-        if request.has_cursor() {
-            rows.shrink_to_fit();
-        }
-        Ok(Self { request, rows: rows.into_iter(), total, bytes })
+/// `cursor` is 0 after the last row.
+pub(super) fn write_page(request: &Request, rows: &[Row], total: u64, cursor: u64, out: &mut ReplyBuffer) {
+    if request.kind == Kind::TagValues {
+        let tags = rows.first().map_or(&[][..], |row| row.get(0).list());
+        out.set_header(tags.len());
+        return tags.iter().for_each(|tag| write_value(tag, out));
     }
-
-    /// The memory that it holds.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    if request.has_cursor() {
+        out.array_header(2);
     }
-
-    /// How long it is kept without a read.
-    pub fn idle_limit(&self) -> Duration {
-        self.request.cursor.map_or(Duration::ZERO, |cursor| cursor.idle_limit)
-    }
-
-    /// Writes the next rows: by default, as many as WITHCURSOR has asked for.
-    pub fn read(mut self, count: Option<usize>, id: u64, out: &mut ReplyBuffer) -> Finished {
-        let request = &*self.request;
-        let count = count.filter(|count| *count > 0).or(request.cursor.map(|cursor| cursor.count));
-        let count = count.unwrap_or(usize::MAX).min(self.rows.len());
-        let has_more = count < self.rows.len();
-        if request.has_cursor() {
-            out.array_header(2);
-        }
-        let write = if out.version() == ProtocolVersion::Resp3 { write_map } else { write_array };
-        write(request, &self.rows.as_slice()[..count], i64::try_from(self.total).unwrap_or(i64::MAX), out);
-        if request.has_cursor() {
-            out.integer(if has_more { id as i64 } else { 0 });
-        }
-        let mut used = Vec::new();
-        for row in self.rows.by_ref().take(count) {
-            self.bytes -= row.bytes() - size_of::<Row>();
-            if !request.plan.is_grouped {
-                used.push(row.key.into());
-            }
-        }
-        Finished { used, cursor: has_more.then_some(self) }
+    let write = if out.version() == ProtocolVersion::Resp3 { write_map } else { write_array };
+    write(request, rows, i64::try_from(total).unwrap_or(i64::MAX), out);
+    if request.has_cursor() {
+        out.integer(cursor as i64);
     }
 }
 
@@ -133,15 +80,23 @@ fn write_content(plan: &Plan, row: &Row, out: &mut ReplyBuffer) {
     out.map_header(named().count() + others().count());
     for (name, column) in named() {
         out.bulk(name);
-        match row.get(*column) {
-            Value::Number(number) => out.bulk(format_number(*number).as_bytes()),
-            Value::Text(text) => out.bulk(text),
-            Value::Null | Value::Missing => out.null(),
-        }
+        write_value(row.get(*column), out);
     }
     for (name, value) in others() {
         out.bulk(name);
         out.bulk(value);
+    }
+}
+
+fn write_value(value: &Value, out: &mut ReplyBuffer) {
+    match value {
+        Value::Number(number) => out.bulk(format_number(*number).as_bytes()),
+        Value::Text(text) => out.bulk(text),
+        Value::List(values) => {
+            out.array_header(values.len());
+            values.iter().for_each(|value| write_value(value, out));
+        }
+        Value::Null | Value::Missing | Value::Deferred(_) => out.null(),
     }
 }
 

@@ -4,7 +4,8 @@ use super::options::{CursorOptions, Options, TIMEOUT_DEFAULT};
 use super::plan::Plan;
 use super::shown;
 use super::source::Source;
-use crate::query::{Query, QueryOptions};
+use crate::compat::Grammar;
+use crate::query::{Filter, Query, QueryOptions};
 use crate::schema::Schema;
 use crate::{Error, Result};
 use larder_base::search_catalog::IndexRecord;
@@ -24,6 +25,7 @@ pub enum Kind {
     Search,
     Aggregate,
     Info,
+    TagValues,
 }
 
 pub struct Request {
@@ -34,7 +36,8 @@ pub struct Request {
     pub(super) omits_content: bool,
     pub(super) cursor: Option<CursorOptions>,
     pub(super) needs_statistics: bool,
-    query: Option<Arc<Query>>,
+    grammar: Grammar,
+    query: Option<Query>,
     timeout: Option<Duration>,
 }
 
@@ -50,14 +53,17 @@ thread_local! {
 
 impl Request {
     /// `args` are those after the name of the index.
-    pub fn parse(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>) -> Result<Arc<Self>> {
+    pub fn parse(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>, grammar: Grammar) -> Result<Arc<Self>> {
         RECENT.with_borrow_mut(|recent| {
             for Recent { arguments, request } in recent.iter() {
-                if Arc::ptr_eq(&request.record, record) && request.kind == kind && args.iter().eq(arguments) {
+                if Arc::ptr_eq(&request.record, record)
+                    && (request.kind, request.grammar) == (kind, grammar)
+                    && args.iter().eq(arguments)
+                {
                     return Ok(request.clone());
                 }
             }
-            let request = Arc::new(Self::new(record, kind, args)?);
+            let request = Arc::new(Self::new(record, kind, args, grammar)?);
             if args.iter().map(|argument| size_of::<Vec<u8>>() + argument.len()).sum::<usize>() <= RECENT_BYTES_MAX {
                 let arguments = args.iter().map(<[u8]>::to_vec).collect();
                 recent.truncate(RECENT_MAX - 1);
@@ -67,20 +73,26 @@ impl Request {
         })
     }
 
-    fn new(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>) -> Result<Self> {
-        let schema = Schema::of(record)?;
-        let (options, plan, query) = if kind == Kind::Info {
-            if let Some(argument) = args.get(0) {
+    fn new(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>, grammar: Grammar) -> Result<Self> {
+        let (schema, defaults) =
+            (Schema::of(record)?, Options { timeout: Some(TIMEOUT_DEFAULT), ..Options::default() });
+        let (options, plan, query) = match (kind, args.get(0)) {
+            (Kind::Info, None) => (defaults, Plan::default(), None),
+            (Kind::Info, Some(argument)) => {
                 return Err(Error(format!("ERR the argument '{}' of FT.INFO is not supported", shown(argument))));
             }
-            (Options { timeout: Some(TIMEOUT_DEFAULT), ..Options::default() }, Plan::default(), None)
-        } else {
-            let options = Options::parse(kind, args)?;
-            let Options { dialect, ref parameters, is_verbatim, is_in_order, slop, .. } = options;
-            let query_options = QueryOptions { dialect, parameters, is_verbatim, is_in_order, slop };
-            let query = Query::parse(options.query, &schema, query_options)?;
-            let plan = Plan::new(kind, &schema, &query, &options)?;
-            (options, plan, Some(Arc::new(query)))
+            (Kind::TagValues, field) => {
+                let plan = Plan::of_tags(&schema, field.unwrap_or_default())?;
+                (defaults, plan, Some(Query::new(Filter::All, Vec::new(), None)))
+            }
+            (Kind::Search | Kind::Aggregate, _) => {
+                let options = Options::parse(kind, args, grammar)?;
+                let Options { dialect, ref parameters, is_verbatim, is_in_order, slop, ref restrictions, .. } = options;
+                let how = QueryOptions { dialect, parameters, is_verbatim, is_in_order, slop, restrictions, grammar };
+                let query = Query::parse(options.query, &schema, how)?;
+                let plan = Plan::new(kind, &schema, &query, &options)?;
+                (options, plan, Some(query))
+            }
         };
         let uses_scores = plan.sources.contains(&Source::Score) && !plan.only_counts();
         let needs_statistics = uses_scores && query.as_ref().is_some_and(|query| query.has_words());
@@ -91,11 +103,22 @@ impl Request {
             }
         }
         let Options { omits_content, cursor, timeout, .. } = options;
-        Ok(Self { record: record.clone(), schema, kind, plan, omits_content, cursor, needs_statistics, query, timeout })
+        Ok(Self {
+            record: record.clone(),
+            schema,
+            kind,
+            plan,
+            omits_content,
+            cursor,
+            needs_statistics,
+            grammar,
+            query,
+            timeout,
+        })
     }
 
     /// `None` for FT.INFO.
-    pub fn query(&self) -> Option<&Arc<Query>> {
+    pub fn query(&self) -> Option<&Query> {
         self.query.as_ref()
     }
 

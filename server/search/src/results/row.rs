@@ -1,6 +1,6 @@
 //! Rows, their values, and the memory that they may take.
 
-use crate::{DocumentNo, Error, Result};
+use crate::{Error, Result};
 use std::cmp::Ordering;
 
 /// The position of a value in a row.
@@ -11,9 +11,13 @@ pub(super) type ColumnNo = usize;
 pub(super) enum Value {
     Number(f64),
     Text(Vec<u8>),
+    /// Distinct numbers and texts, in their order.
+    List(Box<[Self]>),
     Null,
     /// The document lacks the field, so the reply leaves it out.
     Missing,
+    /// The last value of a cursor's row whose content has stayed in its partition: a digest of that content.
+    Deferred(u64),
 }
 
 impl Value {
@@ -31,12 +35,12 @@ impl Value {
         match self {
             Self::Number(number) => Some(*number),
             Self::Text(text) => parse_number(text),
-            Self::Null | Self::Missing => None,
+            _ => None,
         }
     }
 
     pub fn exists(&self) -> bool {
-        matches!(self, Self::Number(_) | Self::Text(_))
+        matches!(self, Self::Number(_) | Self::Text(_) | Self::List(_))
     }
 
     pub fn is_true(&self) -> bool {
@@ -54,7 +58,21 @@ impl Value {
     }
 
     pub fn bytes(&self) -> usize {
-        size_of::<Self>() + self.text().len()
+        size_of::<Self>() + self.text().len() + self.list().iter().map(Self::bytes).sum::<usize>()
+    }
+
+    /// Empty unless it is a list.
+    pub fn list(&self) -> &[Self] {
+        if let Self::List(values) = self { values } else { &[] }
+    }
+
+    fn rank(&self) -> u8 {
+        match self {
+            Self::Number(_) => 0,
+            Self::Text(_) => 1,
+            Self::List(_) => 2,
+            Self::Null | Self::Missing | Self::Deferred(_) => 3,
+        }
     }
 }
 
@@ -67,9 +85,8 @@ impl Ord for Value {
         match (self, other) {
             (Self::Number(left), Self::Number(right)) => left.total_cmp(right),
             (Self::Text(left), Self::Text(right)) => left.cmp(right),
-            (Self::Number(_), _) => Ordering::Less,
-            (_, Self::Number(_)) => Ordering::Greater,
-            _ => other.exists().cmp(&self.exists()),
+            (Self::List(left), Self::List(right)) => left.cmp(right),
+            _ => self.rank().cmp(&other.rank()),
         }
     }
 }
@@ -93,8 +110,8 @@ pub(super) struct Row {
     /// Empty for a group.
     pub key: Vec<u8>,
     pub values: Vec<Value>,
-    /// Its document in the current region, until the content has been read.
-    pub unread: Option<DocumentNo>,
+    /// In a partition: which of the search's snapshots has its document.
+    pub snapshot: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,6 +123,11 @@ pub(super) struct SortKey {
 impl Row {
     pub fn get(&self, column: ColumnNo) -> &Value {
         self.values.get(column).unwrap_or(&Value::Missing)
+    }
+
+    /// The digest of its content, if that is still in its partition.
+    pub fn deferred(&self) -> Option<u64> {
+        if let Some(Value::Deferred(digest)) = self.values.last() { Some(*digest) } else { None }
     }
 
     pub fn widen(&mut self, width: usize) {

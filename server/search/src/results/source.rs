@@ -19,6 +19,8 @@ pub(super) enum Source {
     IndexedNumber(FieldNo),
     /// The same from the document, for NOINDEX.
     StoredNumber(FieldNo),
+    /// The list of a document's tags in a field, from the index.
+    Tags(FieldNo),
     /// With the position of its selector in the plan.
     Stored(usize, Purpose),
     /// All names and values of the document as one text, each behind its length.
@@ -46,8 +48,8 @@ impl Source {
 pub(super) struct Origin<'a, 'b> {
     pub schema: &'a Schema,
     pub selectors: &'a [Selector],
-    pub matches: &'a Matches<'b>,
-    pub number: DocumentNo,
+    /// Unset if only the document is at hand.
+    pub found: Option<(&'a Matches<'b>, DocumentNo)>,
     /// Set if a source needs it.
     pub document: Option<Document<'a>>,
 }
@@ -55,20 +57,23 @@ pub(super) struct Origin<'a, 'b> {
 impl Origin<'_, '_> {
     /// Takes the length of a text from the budget before it copies it.
     pub fn read(&self, source: Source, budget: &mut Budget) -> Result<Value> {
-        let number = match (source, self.document) {
-            (Source::Key, _) => return copy(self.matches.key(self.number), budget),
-            (Source::Score, _) => Some(self.matches.score(self.number)),
-            (Source::Distance(clause), _) => self.matches.distance(clause, self.number),
-            (Source::IndexedNumber(field), _) => self.matches.number(field, self.number),
-            (Source::Nothing, _) | (_, None) => None,
-            (Source::StoredNumber(field), Some(document)) => match document.values(&self.schema.fields[field]) {
+        let number = match (source, self.found, self.document) {
+            (Source::Key, Some((matches, no)), _) => return copy(matches.key(no), budget),
+            (Source::Score, Some((matches, no)), _) => Some(matches.score(no)),
+            (Source::Distance(clause), Some((matches, no)), _) => matches.distance(clause, no),
+            (Source::IndexedNumber(field), Some((matches, no)), _) => matches.number(field, no),
+            (Source::Tags(field), Some((matches, no)), _) => {
+                return matches.tags(field, no).map(|tag| copy(tag, budget)).collect::<Result<_>>().map(Value::List);
+            }
+            (Source::StoredNumber(field), _, Some(document)) => match document.values(&self.schema.fields[field]) {
                 Ok(Values::Numbers(numbers)) => numbers.first().copied(),
                 _ => None,
             },
-            (Source::Stored(selector, purpose), Some(document)) => {
+            (Source::Stored(selector, purpose), _, Some(document)) => {
                 return stored(document, &self.selectors[selector], purpose, budget);
             }
-            (Source::Everything, Some(document)) => return everything(document, budget),
+            (Source::Everything, _, Some(document)) => return everything(document, budget),
+            _ => None,
         };
         Ok(number.map_or(Value::Missing, Value::of_number))
     }

@@ -1,8 +1,11 @@
 use super::*;
 use crate::Result;
-use crate::index::Reader;
+use crate::compat::Grammar;
+use crate::index::{Meter, Progress, Reader};
+use crate::schema::CursorCounts;
 use larder_base::ids::DatabaseNo;
 use larder_base::search_catalog::IndexRecord;
+use larder_base::search_memory::SearchMemory;
 use larder_json::Parsed;
 use larder_keyspace::collections::{CollectionKind, hash::HashMut, json::JsonMut};
 use larder_keyspace::{HashSeed, Keyspace};
@@ -12,6 +15,8 @@ use std::sync::Arc;
 
 const SCHEMA: &str =
     "SCHEMA n NUMERIC g TAG t TEXT SORTABLE x NUMERIC NOINDEX v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+/// About two rows.
+const SLICE: u64 = 1000;
 const HASHES: &str = "a n 10 g p t Pear v C x 1e100\nb n 9 g q t apple v B x 1\nc g p t plum,apple v B x -1e100
 d n 9 g q t fig v A x 0.5\ne n 1700000000.123456 v E other 7";
 
@@ -21,6 +26,10 @@ struct Cluster {
     version: ProtocolVersion,
     bytes_max: usize,
     is_overdue: bool,
+    grammar: Grammar,
+    memory: Arc<SearchMemory>,
+    /// Runs between the slices in which rows are read.
+    meanwhile: fn(&mut Keyspace),
     /// Of the latest command.
     answers: Vec<Vec<u8>>,
     finished: Finished,
@@ -48,6 +57,9 @@ impl Cluster {
             version: ProtocolVersion::Resp2,
             bytes_max: 1 << 24,
             is_overdue: false,
+            grammar: Grammar::Current,
+            memory: Arc::default(),
+            meanwhile: |_| {},
             answers: Vec::new(),
             finished: Finished::default(),
         }
@@ -60,32 +72,84 @@ impl Cluster {
             ranges.push((buffer.len() as u32, (buffer.len() + word.len()) as u32));
             buffer += &word.replace('#', " ");
         }
-        Request::parse(&self.record, kind, Args::new(buffer.as_bytes(), &ranges))
+        Request::parse(&self.record, kind, Args::new(buffer.as_bytes(), &ranges), self.grammar)
     }
 
-    fn run(&mut self, kind: Kind, command: &str) -> Result<String> {
-        let request = self.request(kind, command)?;
-        let mut search = Search::new(request.clone(), self.bytes_max);
-        self.answers.clear();
+    fn answer(&mut self, partition: usize, request: &Arc<Request>, header: &[u8]) -> Result<Vec<u8>> {
+        let (mut task, mut advance, mut budget) =
+            (Task::new(request.clone(), header, self.bytes_max)?, Advance::Unprepared, SLICE);
+        loop {
+            let meter = &Meter::new(if self.is_overdue { u64::MAX } else { budget }, || 1, u64::from(!self.is_overdue));
+            let (keyspace, record, memory) = (&mut self.partitions[partition], &*self.record, &self.memory);
+            let reader = &mut Reader { keyspace, record, now: 2, owns: None, meter, memory, may_build: true };
+            advance = match advance {
+                Advance::Unprepared | Advance::Lost => match task.prepare(reader)? {
+                    Progress::Ready => {
+                        task.begin(reader).inspect(|it| budget *= 1 + u64::from(*it == Advance::Unprepared))?
+                    }
+                    _ => {
+                        while !task.scan() {}
+                        continue;
+                    }
+                },
+                Advance::Reading => {
+                    (self.meanwhile)(reader.keyspace);
+                    task.advance(reader)?
+                }
+                Advance::Answered => return Ok(task.take_answer()()),
+            };
+        }
+    }
+
+    fn run_rounds(&mut self, request: &Arc<Request>, search: &mut Search) -> Result<()> {
         loop {
             for is_abandoned in [true, false] {
                 search.restart_round();
-                for keyspace in &mut self.partitions {
-                    let is_overdue = &|| self.is_overdue;
-                    let mut reader = Reader { keyspace, record: &self.record, now: 0, owns: None, is_overdue };
-                    let answer = request.answer(&search.header(), &mut reader, self.bytes_max)?;
+                for partition in 0..self.partitions.len() {
+                    let answer = self.answer(partition, request, &search.header(&|_| true))?;
                     self.answers.extend((!is_abandoned).then(|| answer.clone()));
                     search.absorb(answer.into())?;
                 }
             }
             if !search.end_round() {
-                break;
+                return Ok(());
             }
         }
-        let mut out = ReplyBuffer::new(self.version);
-        self.finished = search.finish(77, &mut out)?;
+    }
+
+    fn conclude(&mut self, request: &Arc<Request>, mut outcome: Outcome, mut out: ReplyBuffer) -> Result<String> {
+        self.answers.clear();
+        self.finished = loop {
+            let mut search = match outcome {
+                Outcome::Finished(finished) => break finished,
+                Outcome::Continued(search) => search,
+            };
+            self.run_rounds(request, &mut search)?;
+            outcome = search.finish(&CursorCounts::default, &mut out)?;
+        };
         Ok(render(out.as_slice()))
     }
+
+    fn run(&mut self, kind: Kind, command: &str) -> Result<String> {
+        let request = self.request(kind, command)?;
+        let search = Search::new(request.clone(), 77, self.bytes_max);
+        self.conclude(&request, Outcome::Continued(search.into()), ReplyBuffer::new(self.version))
+    }
+
+    /// Reads the cursor of the latest command.
+    fn read(&mut self, count: Option<usize>) -> Result<String> {
+        let (mut cursor, mut out) = (self.finished.cursor.take().unwrap(), ReplyBuffer::new(self.version));
+        let request = cursor.request.clone();
+        cursor.turn_page(count);
+        let outcome = Search::resume(cursor, self.bytes_max, &mut out)?;
+        self.conclude(&request, outcome, out)
+    }
+}
+
+fn set(keyspace: &mut Keyspace, key: &str, field: &str, value: &str) {
+    _ = keyspace.edit_collection(key.as_bytes(), 2, CollectionKind::Hash, false, None, |edit| {
+        HashMut(edit).set(field.as_bytes(), value.as_bytes())
+    });
 }
 
 fn render(mut reply: &[u8]) -> String {
@@ -137,6 +201,13 @@ fn searches_sort_page_and_project() {
         *=>[KNN#3#@v#$p] LIMIT 0 0 -> [3]
         *=>[KNN#9#@v#$p#AS#far] SORTBY far DESC LIMIT 0 1 -> [5 e [far 16 n 1700000000.123456 v E other 7]]
         @v:[VECTOR_RANGE#1#$p]=>{$YIELD_DISTANCE_AS:far} SORTBY far NOCONTENT -> [3 d b c]
+        @v:[VECTOR_RANGE#4#$p] NOCONTENT -> [4 d b c a]
+        * FILTER n (9 +inf NOCONTENT FILTER n -inf 10 WITHOUTCOUNT -> [1 a]
+        *=>[KNN#1#@v#$p] FILTER n 10 inf NOCONTENT -> [1 a]
+        * FILTER n 1 x -> ERR Bad arguments for FILTER: expected two bounds
+        * FILTER g 1 2 -> ERR Bad arguments for FILTER: expected a NUMERIC field, not `g`
+        * GEOFILTER n 1 2 3 km -> ERR Bad arguments for GEOFILTER: expected a GEO field
+        w'p*?r' NOCONTENT -> [1 a]
         * SORTBY other -> ERR Property `other` not loaded nor in schema
         * HIGHLIGHT -> ERR the argument 'HIGHLIGHT'
         fast bike -> ERR the argument 'bike' of FT.SEARCH is not supported: if it is part of the query, quote
@@ -164,8 +235,11 @@ fn aggregations_run_their_clauses_in_order() {
         * LOAD * FILTER @other>6 -> [1 [other 7 n 1700000000.123456 v E]]
         * FILTER @g=='q' LIMIT 0 0 -> [2]
         * LIMIT 5 0 -> ERR Bad arguments for LIMIT
-        * SORTBY 3 @g DESC @t MAX 3 LIMIT 1 9 -> [5 [g q t fig] [g p t Pear]]
-        * LIMIT 0 2 SORTBY 1 @n APPLY @n*2 AS n -> [5 [n 18] [n 20]]
+        * SORTBY 3 @g DESC @t MAX 3 LIMIT 1 3 -> [5 [g q t fig] [g p t Pear] [g p t plum,apple]]
+        * LIMIT 0 2 SORTBY 1 @n APPLY @n*2 AS n -> [5 [n 18] [n 18]]
+        * LIMIT 0 1 LIMIT 2 9 LOAD 1 g SORTBY 1 @n MAX 1 -> [5 [g p n 10]]
+        * LIMIT 0 2 APPLY @n*2 AS n SORTBY 1 @n -> [5 [n 18] [n 20]]
+        * SORTBY 1 @n MAX 3 SORTBY 2 @n DESC -> [5 [n 10] [n 9] [n 9]]
         * SORTBY 1 @t FILTER @n<11 LIMIT 1 1 -> [3 [t fig n 9]]
         * GROUPBY 1 @g REDUCE COUNT 0 AS c REDUCE MAX 1 t AS m -> [3 [g p c 2 m plum,apple] [g q c 2 m fig] \
             [g nil c 1 m nil]]
@@ -177,7 +251,12 @@ fn aggregations_run_their_clauses_in_order() {
             FILTER (@g=='p'&&@m<=3)||(@g=='q'&&@m<=1e-05) SORTBY 1 @m MAX 1 -> [1 [g p m 2.5]]
         * GROUPBY 1 @g SORTBY 1 @n -> ERR Property `n` not loaded nor in pipeline
         * GROUPBY 1 @g LOAD 1 n -> ERR LOAD cannot
-        * GROUPBY 0 REDUCE TOLIST 1 @n -> ERR the reducer 'TOLIST'
+        * GROUPBY 0 REDUCE TOLIST 1 @n AS l -> [1 [l [9 10 1700000000.12]]]
+        * GROUPBY 1 @g REDUCE TOLIST 1 @__key AS l -> [3 [g p l [a c]] [g q l [b d]] [g nil l [e]]]
+        * GROUPBY 1 @g REDUCE TOLIST 1 @t AS l GROUPBY 0 REDUCE TOLIST 1 l AS l -> [1 [l [Pear apple fig plum,apple]]]
+        * GROUPBY 0 REDUCE STDDEV 1 @n -> ERR the reducer 'STDDEV'
+        @g:{q} APPLY @g*2 AS x -> ERR Could not convert the value 'q' to a number
+        @g:{q} FILTER @g<2 -> ERR Could not convert the value 'q' to a number
         * APPLY upper(@t) AS u -> ERR the function 'upper'
         * FILTER 1+ -> ERR Syntax error";
     check(SCHEMA, HASHES, Kind::Aggregate, cases);
@@ -187,8 +266,8 @@ fn aggregations_run_their_clauses_in_order() {
 fn expressions_have_precedence_and_limits() {
     let mut cluster = Cluster::new(SCHEMA, "a n 1", 1);
     let mut apply = |expression: &str| cluster.run(Kind::Aggregate, &format!("* APPLY {expression} AS r"));
-    let cases = r"1+2*3-4:3 #(1#+#2)#*#3#:9 8/2/2:2 2^3^2:512 -2^2:-4 7%4:3 1||0&&0:1 !(1<2):0 'a'*2:nil '2'*2:4
-        'a\'b':a'b exists(@g):0 @g!=1:1 @g<1:0 sqrt(13):3.60555127546 1/0:inf 0/0:nan 2^-23:1.19209289551e-07
+    let cases = r"1+2*3-4:3 #(1#+#2)#*#3#:9 8/2/2:2 2^3^2:512 -2^2:-4 7%4:3 1||0&&0:1 !(1<2):0 @g*2:nil 'a'==1:0 'a'!=1:1 '2'*2:4
+        'a\'b':a'b exists(@g):0 @g!=1:1 @g<1:0 sqrt(13):3.60555127546 1/0:nan 1%0:nan 0/0:nan 2^-23:1.19209289551e-07
         1e30:1e+30 2^62:4611686018427387904 99.9999999999999:100 0.1+0.2:0.3";
     for (expression, expected) in cases.split_whitespace().filter_map(|case| case.split_once(':')) {
         assert_eq!(apply(expression), Ok(format!("[1 [r {expected}]]")), "{expression}");
@@ -253,18 +332,114 @@ fn cursors_and_resp3() {
     let mut cluster = Cluster::new(SCHEMA, HASHES, 2);
     let reply = cluster.run(Kind::Aggregate, "* WITHCURSOR COUNT 4 MAXIDLE 1500.0 LOAD 1 __key").unwrap();
     assert_eq!(reply, "[[5 [__key a] [__key b] [__key c] [__key d]] 77]");
-    let cursor = cluster.finished.cursor.take().unwrap();
-    assert_eq!((cluster.finished.used.len(), cursor.idle_limit().as_millis()), (4, 1500));
+    let idle_limit = cluster.finished.cursor.as_ref().unwrap().idle_limit();
+    assert_eq!((cluster.finished.used.len(), idle_limit.as_millis()), (4, 1500));
 
     cluster.version = ProtocolVersion::Resp3;
     let map = |row| format!("{{attributes [] format STRING results [{{{row} values []}}] total_results 5 warning []}}");
-    let mut out = ReplyBuffer::new(cluster.version);
-    let last = cursor.read(None, 77, &mut out);
-    assert!(last.cursor.is_none() && last.used == ["e"]);
-    assert_eq!(render(out.as_slice()), format!("[{} 0]", map("extra_attributes {__key e}")));
+    assert_eq!(cluster.read(None).unwrap(), format!("[{} 0]", map("extra_attributes {__key e}")));
+    assert!(cluster.finished.cursor.is_none() && cluster.finished.used == ["e"]);
     let reply = cluster.run(Kind::Search, "* WITHSCORES RETURN 1 n LIMIT 0 1").unwrap();
     assert_eq!(reply, map("id a score 1 extra_attributes {n 10}"));
     assert!(cluster.run(Kind::Info, "").unwrap().contains("num_docs 5"));
+}
+
+#[test]
+fn tags_are_listed_and_places_filtered() {
+    let (schema, hashes) = ("SCHEMA g TAG p GEO", "a g X,y p 13.4,52.5\nb g y,z p 13.5,52.5\nc p 2.3,48.8");
+    let cases = "* GEOFILTER p 13.4 52.5 10 km NOCONTENT -> [2 a b]
+        @g:{z} GEOFILTER p 13.4 52.5 1 MI NOCONTENT -> [0]
+        * GEOFILTER p 13.4 91 1 m -> ERR Bad arguments for GEOFILTER";
+    check(schema, hashes, Kind::Search, cases);
+    let replies = ["g", "p", "q"]
+        .map(|field| Cluster::new(schema, hashes, 2).run(Kind::TagValues, field).unwrap_or_else(|it| it.0));
+    assert_eq!(replies, ["[x y z]", "Not a tag field", "No such field"]);
+}
+
+#[test]
+fn during_an_upgrade_plans_are_those_of_version_0_4() {
+    let mut cluster = Cluster { grammar: Grammar::Previous, ..Cluster::new(SCHEMA, HASHES, 2) };
+    assert_eq!(cluster.run(Kind::Aggregate, "* LIMIT 0 2 SORTBY 1 @n").unwrap(), "[5 [n 9] [n 10]]");
+    let range = "@v:[VECTOR_RANGE#4#$p] NOCONTENT PARAMS 2 p A DIALECT 2";
+    assert_eq!(cluster.run(Kind::Search, range).unwrap(), "[4 a b c d]");
+    assert!(cluster.request(Kind::Aggregate, "* LOAD * WITHCURSOR").unwrap().plan.deferred_columns.is_none());
+    for (kind, command) in [(Kind::Search, "* FILTER n 1 2"), (Kind::Aggregate, "* GROUPBY 0 REDUCE TOLIST 1 @n")] {
+        assert!(cluster.run(kind, command).unwrap_err().0.contains("version 0.5"));
+    }
+}
+
+#[test]
+fn rows_are_those_of_the_instant_of_the_matches() {
+    let sorted = "@n:[0#0] LOAD 2 body v SORTBY 2 @body DESC MAX 40";
+    for command in [sorted, "@n:[0#1] LOAD 1 v GROUPBY 1 @n REDUCE SUM 1 @v", "* LOAD *"] {
+        let answer = |meanwhile| {
+            let mut cluster = Cluster { meanwhile, ..Cluster::new("SCHEMA n NUMERIC", &many_hashes(), 1) };
+            let request = cluster.request(Kind::Aggregate, command).unwrap();
+            let mut search = Search::new(request.clone(), 0, 1 << 24);
+            search.absorb(cluster.answer(0, &request, &search.header(&|_| true)).unwrap().into()).unwrap();
+            let mut out = ReplyBuffer::default();
+            search.finish(&CursorCounts::default, &mut out).unwrap();
+            (render(out.as_slice()), cluster.partitions[0].total_len())
+        };
+        let ((calm, _), (busy, left)) = (
+            answer(|_| {}),
+            answer(|keyspace| {
+                let count = keyspace.total_len();
+                ["n", "v", "body"]
+                    .into_iter()
+                    .for_each(|field| set(keyspace, &format!("k{:03}", count * 7 % 900), field, "5"));
+                keyspace.remove(format!("k{:03}", count.saturating_sub(1) * 11 % 900).as_bytes());
+            }),
+        );
+        assert!(calm == busy && left < 880, "{command}: {left} keys are left, {busy}");
+    }
+}
+
+fn long_hashes() -> String {
+    (0..900).map(|n| format!("k{n:03} n {n} body {}\n", format!("{n:03}").repeat(300))).collect()
+}
+
+fn page(numbers: std::ops::Range<usize>, cursor: u8) -> String {
+    let rows = numbers.map(|n| format!("[body {} n {n}]", format!("{n:03}").repeat(300)));
+    format!("[[900 {}] {cursor}]", Vec::from_iter(rows).join(" "))
+}
+
+const LONG_CURSOR: &str = "* LOAD 1 body SORTBY 1 @n WITHCURSOR COUNT 100";
+
+#[test]
+fn a_cursor_keeps_only_keys_and_the_old_values_of_unread_rows() {
+    let mut cluster = Cluster::new(SCHEMA, &long_hashes(), 2);
+    assert_eq!(cluster.run(Kind::Aggregate, LONG_CURSOR).unwrap(), page(0..100, 77));
+    assert!(cluster.finished.cursor.as_ref().unwrap().bytes() < 60_000);
+    let change = |cluster: &mut Cluster, numbers: std::ops::Range<usize>| {
+        for (keyspace, key) in numbers.flat_map(|n| [0, 1].map(|partition| (partition, format!("k{n:03}")))) {
+            match key.ends_with('0') {
+                true => _ = cluster.partitions[keyspace].remove(key.as_bytes()),
+                false => set(&mut cluster.partitions[keyspace], &key, "body", "new"),
+            }
+        }
+        cluster.memory.readers()
+    };
+    assert_eq!(change(&mut cluster, 0..100), 0);
+    assert!(change(&mut cluster, 150..250) > 50_000);
+    assert_eq!(cluster.read(Some(200)).unwrap(), page(100..300, 77));
+    assert_eq!(cluster.memory.readers(), 0);
+    change(&mut cluster, 300..900);
+    assert_eq!(cluster.read(Some(1000)).unwrap(), page(300..900, 0));
+    assert_eq!(cluster.memory.readers(), 0);
+}
+
+#[test]
+fn without_its_snapshots_a_cursor_returns_unchanged_rows_and_then_fails() {
+    let mut cluster = Cluster::new(SCHEMA, &long_hashes(), 2);
+    cluster.run(Kind::Aggregate, LONG_CURSOR).unwrap();
+    // Other replicas take over.
+    cluster.partitions = Cluster::new(SCHEMA, &long_hashes(), 3).partitions;
+    for (keyspace, n) in (0..3).flat_map(|partition| (200..300).map(move |n| (partition, n))) {
+        set(&mut cluster.partitions[keyspace], &format!("k{n:03}"), "body", "new");
+    }
+    assert_eq!(cluster.read(None).unwrap(), page(100..200, 77));
+    assert!(cluster.read(None).unwrap_err().0.starts_with("ERR Cursor lost"));
 }
 
 #[test]
@@ -278,9 +453,9 @@ fn damaged_answers_cause_no_panic() {
     ] {
         cluster.run(kind, command).unwrap();
         let merge = |answer: Vec<u8>| {
-            let mut search = Search::new(cluster.request(kind, command)?, 1 << 20);
+            let mut search = Search::new(cluster.request(kind, command)?, 0, 1 << 20);
             search.absorb(answer.into())?;
-            search.finish(0, &mut ReplyBuffer::new(ProtocolVersion::Resp2))
+            search.finish(&CursorCounts::default, &mut ReplyBuffer::new(ProtocolVersion::Resp2))
         };
         let answer = &cluster.answers[0];
         for position in 0..answer.len() {

@@ -6,6 +6,8 @@ use crate::index::Statistics;
 use crate::schema::Totals;
 use larder_base::byte_reader::ByteReader;
 use larder_base::varint::{put_bytes, put_number};
+use siphasher::sip::SipHasher13;
+use std::hash::Hasher;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Round {
@@ -16,22 +18,30 @@ pub(super) enum Round {
     /// Collects rows without their content, to find where a deep page begins.
     Ranks = 2,
     Rows = 3,
+    /// Fetches the content of some rows of a cursor.
+    Content = 4,
 }
 
 impl Round {
     pub fn of(message: &[u8]) -> Option<Self> {
-        [Self::Totals, Self::Statistics, Self::Ranks, Self::Rows].get(usize::from(*message.first()?)).copied()
+        [Self::Totals, Self::Statistics, Self::Ranks, Self::Rows, Self::Content]
+            .get(usize::from(*message.first()?))
+            .copied()
     }
 }
 
-/// Whether a step with this header evaluates the vector clauses of its query.
-pub fn header_needs_vectors(header: &[u8]) -> bool {
-    matches!(Round::of(header), Some(Round::Ranks | Round::Rows))
-}
+/// The flags of a header.
+const HAS_STATISTICS: u8 = 1;
+const HAS_CURSOR: u8 = 2;
+/// The tag of a value that is a list.
+const LIST: u8 = 4;
 
-/// The distance beyond which a step with this header looks for no neighbours.
-pub fn header_distance_max(header: &[u8]) -> f64 {
-    Header::decode(header).map_or(f64::INFINITY, |header| header.distance_max)
+/// The cursor for which partitions keep content.
+#[derive(Clone, Copy)]
+pub(super) struct CursorLease {
+    pub id: u64,
+    /// For how long, unless another step follows.
+    pub keep_ms: u64,
 }
 
 /// What a partition is told beside the client's command.
@@ -40,18 +50,34 @@ pub(super) struct Header {
     /// No row beyond this distance is among the nearest.
     pub distance_max: f64,
     pub statistics: Option<Statistics>,
+    pub cursor: Option<CursorLease>,
+    /// For [`Round::Content`]: keys, each with the digest of the content that is wanted.
+    pub wanted: Vec<(Vec<u8>, u64)>,
     /// The last row before a deep page.
     pub after: Option<Row>,
 }
 
 impl Header {
-    pub fn encode(&self) -> Vec<u8> {
+    pub fn new(round: Round, cursor: Option<CursorLease>) -> Self {
+        Self { round, distance_max: f64::INFINITY, statistics: None, cursor, wanted: Vec::new(), after: None }
+    }
+
+    /// Leaves out the wanted keys that `asks_for` rejects.
+    pub fn encode(&self, asks_for: &dyn Fn(&[u8]) -> bool) -> Vec<u8> {
         let mut out = Vec::with_capacity(32);
         out.push(self.round as u8);
         put_float(&mut out, self.distance_max);
-        out.push(self.statistics.is_some().into());
+        out.push(self.statistics.as_ref().map_or(0, |_| HAS_STATISTICS) | self.cursor.map_or(0, |_| HAS_CURSOR));
         if let Some(statistics) = &self.statistics {
             put_statistics(&mut out, statistics);
+        }
+        if let Some(CursorLease { id, keep_ms }) = self.cursor {
+            let wanted = Vec::from_iter(self.wanted.iter().filter(|(key, _)| asks_for(key)));
+            [id, keep_ms, wanted.len() as u64].into_iter().for_each(|number| put_number(&mut out, number));
+            for (key, digest) in wanted {
+                put_bytes(&mut out, key);
+                out.extend_from_slice(&digest.to_le_bytes());
+            }
         }
         if let Some(row) = &self.after {
             put_row(&mut out, row);
@@ -60,15 +86,29 @@ impl Header {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let input = &mut ByteReader::new(bytes.get(1..)?);
-        let header = Self {
-            round: Round::of(bytes)?,
-            distance_max: read_float(input).filter(|distance| !distance.is_nan())?,
-            statistics: if input.byte()? == 0 { None } else { Some(read_statistics(input)?) },
-            after: if input.is_empty() { None } else { Some(read_row(input)?) },
-        };
+        let (input, mut header) = (&mut ByteReader::new(bytes.get(1..)?), Self::new(Round::of(bytes)?, None));
+        header.distance_max = read_float(input).filter(|distance| !distance.is_nan())?;
+        let flags = input.byte()?;
+        if flags & HAS_STATISTICS != 0 {
+            header.statistics = Some(read_statistics(input)?);
+        }
+        if flags & HAS_CURSOR != 0 {
+            header.cursor = Some(CursorLease { id: input.varint()?, keep_ms: input.varint()? });
+            header.wanted = input.list(|input| Some((input.bytes()?.to_vec(), input.u64()?)))?;
+        }
+        if !input.is_empty() {
+            header.after = Some(read_row(input)?);
+        }
         input.is_empty().then_some(header)
     }
+}
+
+/// Identifies the content of a row. It is the same on all nodes.
+pub(super) fn digest(values: &[Value]) -> u64 {
+    let (mut hasher, mut encoded) = (SipHasher13::new(), Vec::new());
+    values.iter().for_each(|value| put_value(&mut encoded, value));
+    hasher.write(&encoded);
+    hasher.finish()
 }
 
 pub(super) fn put_float(out: &mut Vec<u8>, number: f64) {
@@ -96,15 +136,35 @@ pub(super) fn put_value(out: &mut Vec<u8>, value: &Value) {
             out.push(3);
             put_bytes(out, text);
         }
+        Value::List(values) => put_list(out, values.iter()),
+        Value::Deferred(digest) => {
+            out.push(5);
+            out.extend_from_slice(&digest.to_le_bytes());
+        }
     }
 }
 
+pub(super) fn put_list<'a>(out: &mut Vec<u8>, values: impl ExactSizeIterator<Item = &'a Value>) {
+    out.push(LIST);
+    put_number(out, values.len() as u64);
+    values.for_each(|value| put_value(out, value));
+}
+
 pub(super) fn read_value(input: &mut ByteReader<'_>) -> Option<Value> {
+    if input.rest().first() != Some(&LIST) {
+        return read_single(input);
+    }
+    input.byte()?;
+    Some(Value::List(input.list(read_single)?))
+}
+
+fn read_single(input: &mut ByteReader<'_>) -> Option<Value> {
     match input.byte()? {
         0 => Some(Value::Missing),
         1 => Some(Value::Null),
         2 => read_float(input).map(Value::Number),
         3 => Some(Value::Text(input.bytes()?.to_vec())),
+        5 => input.u64().map(Value::Deferred),
         _ => None,
     }
 }
@@ -121,7 +181,7 @@ pub(super) fn read_row(input: &mut ByteReader<'_>) -> Option<Row> {
     for _ in 0..width {
         values.push(read_value(input)?);
     }
-    Some(Row { key, values, unread: None })
+    Some(Row { key, values, snapshot: 0 })
 }
 
 pub(super) fn put_statistics(out: &mut Vec<u8>, statistics: &Statistics) {

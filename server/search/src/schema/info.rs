@@ -1,6 +1,6 @@
-//! The reply to FT.INFO. Clients read the definition and the attributes by position, so their order is Redis's.
+//! The reply to FT.INFO. Clients read it by position, so its order is that of Redis Stack 6.2, with newer entries last.
 
-use super::{ALGORITHMS, ELEMENT_TYPES, Field, FieldKind, KEY_TYPES, METRICS, Schema, name_of};
+use super::{ALGORITHMS, ELEMENT_TYPES, Field, FieldKind, KEY_TYPES, KeyType, METRICS, Schema, name_of};
 use crate::vector::Algorithm;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 
@@ -36,6 +36,25 @@ impl Totals {
         }
     }
 }
+
+/// The cursors at the node that replies.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CursorCounts {
+    pub of_index: u64,
+    pub all: u64,
+    pub capacity: u64,
+}
+
+/// The statistics of Redis's garbage collector. Here, removing a document frees its entries.
+const GC_STATISTICS: [&str; 7] = [
+    "bytes_collected",
+    "total_ms_run",
+    "total_cycles",
+    "average_cycle_time_ms",
+    "last_run_time_ms",
+    "gc_numeric_trees_missed",
+    "gc_blocks_denied",
+];
 
 enum Info<'a> {
     Name(&'static str),
@@ -76,7 +95,7 @@ impl<'a> Info<'a> {
     }
 }
 
-pub fn write_info(name: &[u8], schema: &Schema, totals: &Totals, out: &mut ReplyBuffer) {
+pub fn write_info(name: &[u8], schema: &Schema, totals: &Totals, cursors: CursorCounts, out: &mut ReplyBuffer) {
     let definition = vec![
         ("key_type", Info::Name(name_of(KEY_TYPES, schema.key_type))),
         ("prefixes", Info::strings(&schema.prefixes)),
@@ -89,35 +108,48 @@ pub fn write_info(name: &[u8], schema: &Schema, totals: &Totals, out: &mut Reply
         ("last indexing error key", Info::Bytes(key)),
     ];
     let (is_building, other_bytes) = (totals.backlog > 0, totals.bytes.saturating_sub(totals.vector_bytes));
-    let progress = Info::ratio(totals.documents, totals.documents + totals.backlog);
+    let progress = Info::ratio(totals.documents.saturating_sub(totals.backlog), totals.documents);
+    let cursors = vec![
+        ("global_idle", Info::Count(cursors.all)),
+        ("global_total", Info::Count(cursors.all)),
+        ("index_capacity", Info::Count(cursors.capacity)),
+        ("index_total", Info::Count(cursors.of_index)),
+    ];
+    let attributes = schema.fields.iter().map(|field| attribute(field, schema.key_type, out.version()));
     let mut entries = vec![
         ("index_name", Info::Bytes(name)),
-        ("index_options", Info::List(Vec::new())),
+        ("index_options", Info::List(schema.hints.iter().map(|hint| Info::Name(hint)).collect())),
         ("index_definition", Info::Map(definition)),
-        ("attributes", Info::List(schema.fields.iter().map(|field| attribute(field, out.version())).collect())),
+        ("attributes", Info::List(attributes.collect())),
         ("num_docs", Info::Count(totals.documents)),
         ("max_doc_id", Info::Count(totals.documents)),
         ("num_terms", Info::Count(totals.terms)),
         ("num_records", Info::Count(totals.records)),
         ("inverted_sz_mb", Info::ratio(other_bytes, 1 << 20)),
         ("vector_index_sz_mb", Info::ratio(totals.vector_bytes, 1 << 20)),
-        // No positions are stored.
+        // An index has none of these structures. All its memory apart from vectors is in `inverted_sz_mb`.
+        ("total_inverted_index_blocks", Info::Count(0)),
         ("offset_vectors_sz_mb", Info::Double(0.0)),
-        ("offsets_per_term_avg", Info::Double(0.0)),
-        ("offset_bits_per_record_avg", Info::Double(0.0)),
-        ("total_index_memory_sz_mb", Info::ratio(totals.bytes, 1 << 20)),
+        ("doc_table_size_mb", Info::Double(0.0)),
+        ("sortable_values_size_mb", Info::Double(0.0)),
+        ("key_table_size_mb", Info::Double(0.0)),
         ("records_per_doc_avg", Info::ratio(totals.records, totals.documents)),
         ("bytes_per_record_avg", Info::ratio(other_bytes, totals.records)),
+        ("offsets_per_term_avg", Info::Double(0.0)),
+        ("offset_bits_per_record_avg", Info::Double(0.0)),
         ("hash_indexing_failures", Info::Count(totals.failures)),
         ("indexing", Info::Count(is_building.into())),
         ("percent_indexed", if is_building { progress } else { Info::Double(1.0) }),
-        ("Index Errors", Info::Map(errors)),
+        ("gc_stats", Info::Map(GC_STATISTICS.into_iter().map(|name| (name, Info::Double(0.0))).collect())),
+        ("cursor_stats", Info::Map(cursors)),
     ];
     entries.extend(schema.stop_words.custom().map(|words| ("stopwords_list", Info::strings(words))));
+    entries.push(("total_index_memory_sz_mb", Info::ratio(totals.bytes, 1 << 20)));
+    entries.push(("Index Errors", Info::Map(errors)));
     Info::Map(entries).write(out);
 }
 
-fn attribute(field: &Field, version: ProtocolVersion) -> Info<'_> {
+fn attribute(field: &Field, key_type: KeyType, version: ProtocolVersion) -> Info<'_> {
     let mut entries = vec![
         ("identifier", Info::Bytes(&field.selector.text)),
         ("attribute", Info::Bytes(&field.name)),
@@ -140,10 +172,11 @@ fn attribute(field: &Field, version: ProtocolVersion) -> Info<'_> {
             }
         }
     }
+    let sorts_as_stored = key_type == KeyType::Json || field.kind == FieldKind::Numeric;
     let flags = [
         ("CASESENSITIVE", matches!(field.kind, FieldKind::Tag { is_case_sensitive: true, .. })),
         ("SORTABLE", field.is_sortable),
-        ("UNF", field.is_unnormalized),
+        ("UNF", field.is_unnormalized || field.is_sortable && sorts_as_stored),
         ("NOSTEM", matches!(field.kind, FieldKind::Text { stems: false, .. })),
         ("NOINDEX", !field.is_indexed),
         ("WITHSUFFIXTRIE", field.has_suffix_trie),

@@ -5,7 +5,7 @@ mod parse;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use info::{Totals, write_info};
+pub use info::{CursorCounts, Totals, write_info};
 
 use crate::text::StopWords;
 use crate::vector::{Algorithm, ElementType, Metric, VectorSpec};
@@ -37,6 +37,8 @@ pub struct Schema {
     pub stop_words: StopWords,
     /// The factor of every document's score.
     pub score: f64,
+    /// Options such as NOHL, with which Redis saves memory. They are only reported.
+    pub hints: Vec<&'static str>,
     pub fields: Vec<Field>,
 }
 
@@ -96,6 +98,12 @@ impl Schema {
     pub fn covers(&self, key: &[u8]) -> bool {
         // The first byte rules out most keys without a call.
         self.prefixes.iter().any(|it| it.is_empty() || it.first() == key.first() && key.starts_with(it))
+    }
+
+    /// The TEXT fields that can be searched.
+    pub fn text_fields(&self) -> impl Iterator<Item = crate::FieldNo> {
+        let fields = self.fields.iter().enumerate();
+        fields.filter(|(_, field)| field.is_indexed && matches!(field.kind, FieldKind::Text { .. })).map(|(no, _)| no)
     }
 
     pub fn field_named(&self, name: &[u8]) -> Option<crate::FieldNo> {

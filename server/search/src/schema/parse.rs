@@ -11,6 +11,8 @@ use std::sync::Arc;
 const FIELDS_MAX: usize = 256;
 const PREFIXES_MAX: usize = 1024;
 const DIMENSIONS_MAX: usize = 32_768;
+/// In the order of FT.INFO.
+const HINTS: [&str; 5] = ["NOFREQS", "NOFIELDS", "NOOFFSETS", "NOHL", "MAXTEXTFIELDS"];
 const TUNING_MAX: usize = u32::MAX as usize;
 
 impl Schema {
@@ -32,6 +34,22 @@ impl Schema {
             schema.fields.push(field);
         }
         if schema.fields.is_empty() { Err(bad("SCHEMA", "at least one field")) } else { Ok(schema) }
+    }
+
+    /// Checks the fields that FT.ALTER appends to a stored definition.
+    ///
+    /// # Errors
+    /// As for [`Self::parse`].
+    pub fn check_addition(record: &IndexRecord, fields: &[&[u8]]) -> Result<()> {
+        let old = Self::of(record)?;
+        let key_type = super::name_of(KEY_TYPES, old.key_type).as_bytes();
+        let added = Self::parse(&[&[b"ON", key_type, b"SCHEMA"], fields].concat())?;
+        let all =
+            Self::parse(&record.arguments.iter().map(Vec::as_slice).chain(fields.iter().copied()).collect::<Vec<_>>())?;
+        match all.fields.get(old.fields.len()) {
+            Some(first) if first.selector.text == added.fields[0].selector.text => Ok(()),
+            _ => Err(bad("SCHEMA ADD", "a field whose name is no option")),
+        }
     }
 
     /// The schema of a stored definition, which is parsed only once.
@@ -106,7 +124,7 @@ impl<'a> Arguments<'a> {
 
     fn index_options(&mut self) -> Result<Schema> {
         let (mut key_type, mut stop_words, mut score) = (KeyType::Hash, StopWords::default(), 1.0);
-        let mut prefixes = Vec::new();
+        let (mut prefixes, mut hints) = (Vec::new(), Vec::new());
         while let Some(option) = self.take_keyword() {
             match option.as_str() {
                 "SCHEMA" => break,
@@ -115,6 +133,7 @@ impl<'a> Arguments<'a> {
                 "STOPWORDS" => stop_words = StopWords::new(self.list_before_schema(&option)?),
                 "SCORE" => score = self.number(&option, 1.0)?,
                 "LANGUAGE" => self.choice(&option, &[("ENGLISH", ())])?,
+                hint if HINTS.contains(&hint) => hints.push(option),
                 _ => return Err(unsupported(&option)),
             }
         }
@@ -124,7 +143,11 @@ impl<'a> Arguments<'a> {
         if prefixes.is_empty() {
             prefixes.push(Vec::new());
         }
-        Ok(Schema { key_type, prefixes, stop_words, score, fields: Vec::new() })
+        let is_given = |hint: &str| hints.iter().any(|given| given == hint);
+        // Highlighting needs offsets.
+        let hints =
+            HINTS.into_iter().filter(|hint| is_given(hint) || *hint == "NOHL" && is_given("NOOFFSETS")).collect();
+        Ok(Schema { key_type, prefixes, stop_words, score, hints, fields: Vec::new() })
     }
 
     fn field(&mut self, key_type: KeyType) -> Result<Field> {

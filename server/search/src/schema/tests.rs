@@ -8,7 +8,7 @@ pub(crate) fn parse(arguments: &str) -> crate::Result<Schema> {
 /// FT.INFO on one line, without the markers of strings.
 fn info(arguments: &str, totals: &Totals, version: ProtocolVersion) -> String {
     let mut out = ReplyBuffer::new(version);
-    write_info(b"i", &parse(arguments).unwrap(), totals, &mut out);
+    write_info(b"i", &parse(arguments).unwrap(), totals, CursorCounts { of_index: 1, all: 2, capacity: 128 }, &mut out);
     let lines = str::from_utf8(out.as_slice()).unwrap().lines();
     let lines = lines.filter(|line| !matches!(line.as_bytes(), [b'$', b'0'..=b'9', ..]));
     lines.map(|line| line.trim_start_matches('+')).collect::<Vec<_>>().join(" ")
@@ -24,8 +24,8 @@ fn definitions_are_reported_in_the_order_that_clients_expect() {
         ),
         (
             "on json schema $.tags[*] as tags tag separator | sortable casesensitive weight numeric",
-            "*10 identifier $.tags[*] attribute tags type TAG SEPARATOR | CASESENSITIVE SORTABLE *6 identifier weight",
-            "SEPARATOR | flags *2 CASESENSITIVE SORTABLE %4",
+            "*11 identifier $.tags[*] attribute tags type TAG SEPARATOR | CASESENSITIVE SORTABLE UNF *6 identifier weight",
+            "SEPARATOR | flags *3 CASESENSITIVE SORTABLE UNF %4",
         ),
         (
             "SCHEMA v VECTOR HNSW 12 TYPE float16 DIM 3 DISTANCE_METRIC IP M 8 EF_RUNTIME 20 EPSILON 0.5 INDEXMISSING",
@@ -33,6 +33,11 @@ fn definitions_are_reported_in_the_order_that_clients_expect() {
             "epsilon ,0.5 ef_runtime :20 flags *1 INDEXMISSING",
         ),
         ("LANGUAGE english STOPWORDS 0 SCHEMA n TAG n AS n_fts TEXT", "stopwords_list *0", "percent_indexed ,1"),
+        (
+            "NOOFFSETS nofreqs SCHEMA n TEXT",
+            "index_options *3 NOFREQS NOOFFSETS NOHL",
+            "index_capacity :128 index_total :1",
+        ),
     ] {
         for (version, expected) in [(ProtocolVersion::Resp2, resp2), (ProtocolVersion::Resp3, resp3)] {
             let reply = info(arguments, &Totals::default(), version);
@@ -42,9 +47,27 @@ fn definitions_are_reported_in_the_order_that_clients_expect() {
 }
 
 #[test]
+fn entries_are_where_node_redis_4_reads_them() {
+    let mut out = ReplyBuffer::new(ProtocolVersion::Resp2);
+    write_info(
+        b"i",
+        &parse("STOPWORDS 0 SCHEMA t TAG").unwrap(),
+        &Totals::default(),
+        CursorCounts::default(),
+        &mut out,
+    );
+    let elements = Vec::from_iter(larder_protocol::scan::elements(out.as_slice()).unwrap().map(Result::unwrap));
+    for (value_at, name) in
+        [(9, "num_docs"), (41, "indexing"), (45, "gc_stats"), (47, "cursor_stats"), (49, "stopwords_list")]
+    {
+        assert_eq!(elements[value_at - 1], format!("+{name}\r\n").as_bytes());
+    }
+}
+
+#[test]
 fn progress_and_failures_are_summed() {
     let mut totals = Totals { failures: 1, last_failure: Some((b"k".into(), "why".into())), ..Totals::default() };
-    totals.add(&Totals { documents: 1, backlog: 3, ..Totals::default() });
+    totals.add(&Totals { documents: 4, backlog: 3, ..Totals::default() });
     let reply = info("SCHEMA t TAG", &totals, ProtocolVersion::Resp2);
     assert!(reply.contains("hash_indexing_failures :1 indexing :1 percent_indexed 0.25"), "{reply}");
     assert!(reply.ends_with("last indexing error why last indexing error key k"), "{reply}");

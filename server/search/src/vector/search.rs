@@ -3,7 +3,7 @@
 use roaring::RoaringBitmap;
 
 use super::scan::{Cutoff, Shortlist, ef_runtime};
-use super::{Column, Probe, Scan};
+use super::{Column, Goal, Probe, Scan};
 use crate::DocumentNo;
 
 /// How many originals are prefetched together.
@@ -11,6 +11,11 @@ const PREFETCHED_ORIGINALS: usize = 12;
 
 /// The vectors as they are stored in their documents.
 pub trait Originals {
+    /// Whether the search may scan vectors at this cost. If not, it finds nothing.
+    fn affords_scan(&self, _cost: u64) -> bool {
+        true
+    }
+
     /// Announces documents whose distances are likely to be asked for next.
     fn prefetch(&self, _documents: &mut dyn Iterator<Item = DocumentNo>) {}
 
@@ -35,8 +40,13 @@ impl Column {
         if count == 0 {
             return Vec::new();
         }
-        let mut shortlist = match earlier.filter(|scan| scan.is_for(probe) && scan.rows.is_same_column(&self.rows)) {
-            Some(scan) => self.update(scan, probe, candidates, distance_max),
+        let earlier = earlier.filter(|scan| scan.is_for(probe) && scan.rows.is_same_column(&self.rows));
+        let unseen = earlier.map(|scan| self.unseen(scan, candidates));
+        if !originals.affords_scan(probe.cost(unseen.as_ref().unwrap_or(candidates).len())) {
+            return Vec::new();
+        }
+        let mut shortlist = match earlier.zip(unseen) {
+            Some((scan, unseen)) => self.update(scan, probe, candidates, &unseen, distance_max),
             None if ef_runtime(&self.rows, probe, candidates).is_some() => {
                 self.shortlist(probe, candidates, Cutoff::initial(probe, distance_max))
             }
@@ -58,16 +68,31 @@ impl Column {
         shortlist
     }
 
-    fn update(&self, scan: &Scan, probe: &Probe, candidates: &RoaringBitmap, distance_max: f64) -> Shortlist {
+    /// The candidates of which a scan knows nothing.
+    fn unseen(&self, scan: &Scan, candidates: &RoaringBitmap) -> RoaringBitmap {
         let mut unseen = self.rows.written_since(&scan.rows);
         if let (Some(next), Some(last)) = (scan.shortlist.next, candidates.max()) {
             unseen.insert_range(next..=last);
         }
-        unseen &= candidates;
-        unseen |= candidates - &scan.candidates;
+        (unseen & candidates) | (candidates - &scan.candidates)
+    }
+
+    fn update(
+        &self,
+        scan: &Scan,
+        probe: &Probe,
+        candidates: &RoaringBitmap,
+        unseen: &RoaringBitmap,
+        distance_max: f64,
+    ) -> Shortlist {
+        let mut entries = &scan.shortlist.entries[..];
+        // A range is judged in chunks, and its scan has listed the documents in their order.
+        if let (Goal::Within(_), Some(first), Some(last)) = (probe.goal(), candidates.min(), candidates.max()) {
+            entries = &entries[entries.partition_point(|it| it.0 < first)..entries.partition_point(|it| it.0 <= last)];
+        }
         let cutoff = distance_max.min(scan.shortlist.cutoff.distance);
-        let mut shortlist = self.shortlist(probe, &unseen, Cutoff::new(probe.count(), cutoff));
-        shortlist.entries.extend(scan.shortlist.entries.iter().filter(|&&(no, lower)| {
+        let mut shortlist = self.shortlist(probe, unseen, Cutoff::new(probe.count(), cutoff));
+        shortlist.entries.extend(entries.iter().filter(|&&(no, lower)| {
             lower <= cutoff && candidates.contains(no) && !unseen.contains(no) && self.rows.contains(no)
         }));
         shortlist

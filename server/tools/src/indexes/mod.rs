@@ -17,7 +17,7 @@ pub(crate) use listing::{Channel, list};
 
 use larder_base::text::Text;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
-use larder_search::schema::{FieldKind, KeyType, Schema, Totals, write_info};
+use larder_search::schema::{CursorCounts, FieldKind, KeyType, Schema, Totals, write_info};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -116,6 +116,7 @@ impl Index {
     /// Larder's FT.INFO, which spells defaults out. Unless `is_exact`, it omits what servers report in their own ways.
     fn normal_form(&self, is_exact: bool) -> Option<bytes::Bytes> {
         let mut schema = self.schema().ok()?;
+        schema.hints.retain(|_| is_exact);
         for field in schema.fields.iter_mut().filter(|_| !is_exact) {
             let folds = matches!(field.kind, FieldKind::Text { .. } | FieldKind::Tag { is_case_sensitive: false, .. });
             field.is_unnormalized &= folds && schema.key_type == KeyType::Hash;
@@ -124,7 +125,7 @@ impl Index {
             }
         }
         let mut reply = ReplyBuffer::new(ProtocolVersion::Resp2);
-        write_info(b"", &schema, &Totals::default(), &mut reply);
+        write_info(b"", &schema, &Totals::default(), CursorCounts::default(), &mut reply);
         Some(reply.take())
     }
 }

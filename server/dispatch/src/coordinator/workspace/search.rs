@@ -6,7 +6,7 @@ use crate::coordinator::supply::Demand;
 use bytes::Bytes;
 use larder_commands::search::documents::{TOUCH_DOCUMENTS, by_partition};
 use larder_commands::search::failed;
-use larder_commands::search::queries::AtomicCaller;
+use larder_commands::search::queries::{AtomicCaller, finish_at_once};
 use larder_commands::search::step::{Answer, SEARCH_STEP, contain};
 use larder_engine::CommandError;
 use larder_engine::exec::cost::Cost;
@@ -57,9 +57,9 @@ async fn search(
     let node = node_of(&setup.scripts).ok_or(Stop::Cancelled)?;
     let caller = AtomicCaller { node: &*node, user: options.user, client: setup.client, database: options.database };
     let step = contain(|| caller.begin(spec, args))?;
-    let mut search = Search::new(Arc::clone(&step.request), setup.bytes_max);
+    let mut search = Search::new(Arc::clone(&step.request), 0, setup.bytes_max);
     loop {
-        let command = step.with_words(&setup.env, &[], &search.header(), |words| {
+        let command = step.with_words(&setup.env, &[], &search.header(&|_| true), 0, |words| {
             Command::new(&SEARCH_STEP, options, words.iter().copied())
         });
         let replies = if origin.is_some() {
@@ -80,7 +80,7 @@ async fn search(
         }
     }
     run.spend(search.finish_cost())?;
-    let used = contain(|| search.finish(0, out).map_err(failed))?.used;
+    let used = contain(|| finish_at_once(&*node, &step, search, out))?;
     if let Some(database) = origin.filter(|_| !options.no_touch && !used.is_empty()) {
         let (options, mut demand) = (CommandOptions { database, ..options }, Demand::default());
         let touch = Step { spec: &TOUCH_DOCUMENTS, options, seed: 0, now: run.inputs.now, wants_reply: true };

@@ -102,6 +102,8 @@ impl Room {
 pub enum WorkingKind {
     /// Idle Lua interpreters.
     Interpreters,
+    /// Optional indexes of TEXT fields, scans and cursors.
+    Searches,
     /// Requests, replies and messages of clients.
     Clients,
     /// The pre-images of checkpoints, backups and snapshots.
@@ -113,8 +115,9 @@ pub enum WorkingKind {
 }
 
 impl WorkingKind {
-    pub const ALL: [(Self, &str); 5] = [
+    pub const ALL: [(Self, &str); 6] = [
         (Self::Interpreters, "interpreters"),
+        (Self::Searches, "searches"),
         (Self::Clients, "clients"),
         (Self::PreImages, "pre_images"),
         (Self::AbsentLogs, "absent_logs"),
@@ -148,9 +151,16 @@ impl WorkingMemory {
             WorkingKind::Interpreters => self.share / 2,
             // An absence may last, and checkpoints must go on meanwhile.
             WorkingKind::AbsentLogs => self.share / 4 * 3,
-            WorkingKind::Clients | WorkingKind::PreImages | WorkingKind::CatchUpLogs => usize::MAX,
+            WorkingKind::Searches | WorkingKind::Clients | WorkingKind::PreImages | WorkingKind::CatchUpLogs => {
+                usize::MAX
+            }
         };
         (self.share > 0).then(|| left.min(cap).max(self.share / ALLOWANCE_MIN_DIVISOR))
+    }
+
+    /// What the data leaves unused.
+    pub fn free(&self) -> usize {
+        self.pool - self.share
     }
 
     /// Whether a snapshot of `bytes` fits beside the items that it replaces.
@@ -203,11 +213,11 @@ mod tests {
     #[test]
     fn later_kinds_take_the_share_from_earlier_ones() {
         for (held, pool, incoming, allowances) in [
-            ([0; 5], 160, 0, [80, 160, 160, 120, 160]),
-            ([999, 0, 20, 100, 0], 160, 0, [40, 40, 60, 120, 160]),
-            ([0, 0, 0, 100, 100], 160, 0, [10, 10, 10, 60, 160]),
-            ([0, 0, 0, 100, 0], 1000, 0, [80, 900, 900, 120, 1000]),
-            ([0; 5], 1000, 5000, [40; 5]),
+            ([0; 6], 160, 0, [80, 160, 160, 160, 120, 160]),
+            ([999, 15, 0, 20, 100, 0], 160, 0, [25, 40, 40, 60, 120, 160]),
+            ([0, 0, 0, 0, 100, 100], 160, 0, [10, 10, 10, 10, 60, 160]),
+            ([0, 0, 0, 0, 100, 0], 1000, 0, [80, 900, 900, 900, 120, 1000]),
+            ([0; 6], 1000, 5000, [40; 6]),
         ] {
             let working = WorkingMemory { held, incoming, share: 160, pool };
             assert_eq!(WorkingKind::ALL.map(|(kind, _)| working.allowance(kind)), allowances.map(Some), "{working:?}");

@@ -52,6 +52,7 @@ pub struct MemoryBudget {
     clients_bytes: Arc<AtomicUsize>,
     messages_bytes: AtomicUsize,
     interpreters_bytes: AtomicUsize,
+    searches_bytes: AtomicUsize,
     fragmentation: Fragmentation,
     /// Cost of the entries that this node's leaders have proposed and that are not applied yet.
     in_flight_bytes: AtomicUsize,
@@ -189,6 +190,11 @@ impl MemoryBudget {
         self.interpreters_bytes.store(interpreters, Ordering::Relaxed);
     }
 
+    /// Sets the working memory of searches.
+    pub fn set_search_bytes(&self, bytes: usize) {
+        self.searches_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Gives the share of working memory the proportion of a large node, for a simulation with small limits.
     pub fn scale_down(&self) {
         self.is_scaled_down.store(true, Ordering::Relaxed);
@@ -223,7 +229,7 @@ impl MemoryBudget {
             fixed: self.compressor.memory_bytes(),
             lasting: load(&self.overhead_bytes) + self.fragmentation.bytes(),
             buffers: load(&self.clients_bytes) + load(&self.messages_bytes),
-            optional: load(&self.interpreters_bytes),
+            optional: load(&self.interpreters_bytes) + load(&self.searches_bytes),
             is_alone: true,
             evicts: self.may_be_freed(),
         };
@@ -251,6 +257,7 @@ impl MemoryBudget {
         let (account, load) = (self.account(), |bytes: &AtomicUsize| bytes.load(Ordering::Relaxed));
         let mut working = WorkingMemory { share: account.share, pool: account.pool(), ..WorkingMemory::default() };
         working.held[WorkingKind::Interpreters as usize] = load(&self.interpreters_bytes);
+        working.held[WorkingKind::Searches as usize] = load(&self.searches_bytes);
         working.held[WorkingKind::Clients as usize] = account.buffers;
         for footprint in self.partitions.iter().map(|partition| &partition.footprint) {
             // The claims of a group that has stopped end with its log.

@@ -201,6 +201,17 @@ impl MemoryBudget {
         self.limited_followers(self.partitions.iter().map(|partition| &**partition))
     }
 
+    /// Whether this node's data can grow by `bytes` without an eviction, and that of its followers in proportion.
+    pub fn has_room_everywhere(&self, bytes: usize, now_ns: u64) -> bool {
+        let growth = bytes as f64 / self.account().data.max(1) as f64;
+        let fits_peer = |peer: &Arc<Peer>| {
+            let room = peer.room(self, now_ns);
+            room.fits(room.reserve.saturating_add((peer.data_bytes(&self.partitions) as f64 * growth) as usize))
+        };
+        self.room().is_none_or(|room| room.fits(room.reserve + bytes))
+            && self.all_limited_followers().iter().all(fits_peer)
+    }
+
     /// The last entry in a node's replica, or 0 if that has no usable items. `None` without a fresh report.
     pub(crate) fn reported_index(&self, node: NodeNo, id: PartitionId, now_ns: u64) -> Option<u64> {
         let peer = self.peer(node)?;

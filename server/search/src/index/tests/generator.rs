@@ -2,7 +2,7 @@
 
 use super::model::{BODY, DIMENSIONS, FIELDS, LABEL, PLACE, PRICE, Search, TAG, TITLE, VECTOR, WORDS, stem};
 use crate::FieldNo;
-use crate::query::{Filter, Pattern, Phrase};
+use crate::query::{Filter, Glob, Pattern, Phrase};
 use crate::vector::Goal;
 use larder_base::random::SplitMix;
 use std::ops::Bound;
@@ -82,6 +82,10 @@ impl Generator {
             0 => Pattern::Prefix(word[..2].into()),
             1 => Pattern::Suffix(word[word.len() - 2..].into()),
             2 => Pattern::Infix(word[1..].into()),
+            3 if self.one_in(2) => {
+                let part = |byte| self.pick(&[Glob::Byte(byte), Glob::Byte(byte), Glob::One, Glob::Any]);
+                Pattern::Wildcard(word.bytes().map(part).collect())
+            }
             3..5 => Pattern::Exact(word.into()),
             5 => Pattern::Fuzzy(word.into(), self.pick(&[1, 2])),
             _ => Pattern::Stemmed { stem: stem(&word).into(), word: word.into() },
@@ -104,7 +108,7 @@ impl Generator {
             1..3 => Filter::Word { fields, pattern: self.pattern(BODY) },
             3 => {
                 let words = vec![self.patterns(BODY), self.patterns(BODY)];
-                Filter::Phrase { fields, phrase: Phrase { words, slop: 0, is_in_order: true } }
+                Filter::Phrase { fields, phrase: Phrase { words, slop: self.pick(&[0, 0, 1, 9]), is_in_order: true } }
             }
             4..6 => Filter::Tag { field, patterns: self.patterns(field) },
             6 => Filter::Numeric { field: PRICE, range: (self.bound(), self.bound()) },

@@ -1,20 +1,24 @@
-//! Searches agree with a naive model, whatever happens to the keyspace before and during their preparation.
+//! Searches agree with a naive model, whatever happens to the keyspace before, during and after their instant.
 
 mod generator;
 mod memory;
 mod model;
 mod replica;
 
-use super::{Preparation, Progress, Reader, cost};
-use crate::Error;
+use super::reader::KeyFilter;
+use super::{Inquiry, Matches, Meter, Place, Preparation, Progress, Reader, RowSaver, SLICE, Snapshots};
+use crate::document::Document;
 use crate::query::{Filter, Query, VectorClause};
-use crate::schema::{FieldKind, Schema};
+use crate::schema::{FieldKind, KeyType, Schema};
 use crate::vector::Probe;
+use crate::{DocumentNo, Error};
 use larder_base::search_catalog::IndexRecord;
-use model::{Hit, PRICE, Search, VECTOR};
-use replica::Replica;
+use larder_keyspace::ValueRef;
+use model::{Hit, PRICE, Row, Search, VECTOR};
+use replica::{Replica, meter};
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// How often the runs have met what they are meant to test.
 #[derive(Debug, Default)]
@@ -23,71 +27,195 @@ struct Coverage {
     scans: usize,
     builds: usize,
     compressed: usize,
+    repetitions: usize,
+    text_scans: usize,
+    saved: usize,
 }
 
-fn query(search: &Search, record: &IndexRecord) -> Arc<Query> {
+fn query(search: &Search, record: &IndexRecord) -> Query {
     let schema = Schema::of(record).unwrap();
     let FieldKind::Vector(spec) = &schema.fields[VECTOR].kind else { unreachable!("it is a vector field") };
     let probes = search.vectors.iter().map(|(vector, goal)| Probe::new(spec, &generator::blob(vector), *goal).unwrap());
     let vectors = probes.map(|probe| VectorClause { field: VECTOR, probe: probe.into(), alias: None }).collect();
-    Arc::new(Query {
-        filter: search.filter.clone(),
-        vectors,
-        nearest: search.nearest().map(|_| search.vectors.len() - 1),
-    })
+    Query::new(search.filter.clone(), vectors, search.nearest().map(|_| search.vectors.len() - 1))
 }
 
-/// Runs a preparation with changes between its slices, and sometimes abandons it.
-fn prepare(replica: &mut Replica, preparation: &mut Preparation, coverage: &mut Coverage) {
-    while !replica.random.one_in(20) {
-        let progress = preparation.step(&mut replica.keyspace, replica.now);
-        (0..replica.random.below(6)).for_each(|_| replica.change());
-        match progress {
-            Progress::Ready => return,
-            Progress::Indexing => {}
-            Progress::Building => coverage.builds += 1,
-            Progress::Scanning => {
-                coverage.scans += 1;
-                while !preparation.scan() {
-                    replica.change();
+/// Keeps the rows that it saves, each with the model's view of its document. A snapshot gets only the position.
+struct Saver {
+    nearest: Option<usize>,
+    saved: Mutex<Vec<(Hit, String)>>,
+}
+
+impl Saver {
+    fn read(&self, place: Place<'_>) -> (Hit, String) {
+        let (matches, no) = match place {
+            Place::Current(matches, no) => (matches, no),
+            Place::Saved(at) => {
+                return self.saved.lock().unwrap()[usize::from_le_bytes(at.try_into().unwrap())].clone();
+            }
+        };
+        let row = match matches.document(no, &mut Vec::new()).unwrap() {
+            Document::Hash(hash) => Row::of(ValueRef::Hash(hash), KeyType::Hash),
+            Document::Json(root) => Row::of(ValueRef::Json(root), KeyType::Json),
+        };
+        let (key, distance) =
+            (matches.key(no).escape_ascii().to_string(), self.nearest.and_then(|it| matches.distance(it, no)));
+        (
+            Hit { key, distance, price: matches.number(PRICE, no), score: matches.score(no) },
+            format!("{:?}", row.unwrap()),
+        )
+    }
+}
+
+impl RowSaver for Saver {
+    fn save(&self, matches: &Matches<'_>, no: DocumentNo) -> Option<Vec<u8>> {
+        let (row, mut saved) = (self.read(Place::Current(matches, no)), self.saved.lock().unwrap());
+        saved.push(row);
+        Some((saved.len() - 1).to_le_bytes().into())
+    }
+}
+
+/// One search of a run.
+struct Trial<'a> {
+    replica: &'a mut Replica,
+    coverage: &'a mut Coverage,
+    record: &'a IndexRecord,
+    search: &'a Search,
+    slice: u64,
+    owns: KeyFilter<'a>,
+    context: String,
+}
+
+impl Trial<'_> {
+    fn change(&mut self) {
+        (0..self.replica.random.below(6)).for_each(|_| self.replica.change());
+    }
+
+    fn rows(&mut self) -> BTreeMap<String, Row> {
+        let mut rows = self.replica.rows(self.record);
+        rows.retain(|key, _| self.owns.is_none_or(|owns| owns(key.as_bytes())));
+        rows
+    }
+
+    /// Runs a preparation with changes between its slices, and sometimes abandons it.
+    fn prepare(&mut self, mut preparation: Preparation, inquiry: Inquiry<'_>) {
+        while !self.replica.random.one_in(20) {
+            let progress = preparation.step(&mut self.replica.reader(self.record, &meter(self.slice)), Some(inquiry));
+            self.change();
+            match progress.unwrap() {
+                Progress::Ready => return,
+                Progress::Working | Progress::Waiting => {}
+                Progress::Building => self.coverage.builds += 1,
+                Progress::Scanning => {
+                    self.coverage.scans += 1;
+                    while !preparation.scan() {
+                        self.replica.change();
+                    }
                 }
             }
         }
     }
-}
 
-fn compare(replica: &mut Replica, record: &IndexRecord, search: &Search, query: &Query, context: &str) -> usize {
-    let owns: &dyn Fn(&[u8]) -> bool = &|key| key[key.len() - 1] < b'7';
-    let (owns, mut rows) = (replica.random.one_in(4).then_some(owns), replica.rows(record));
-    rows.retain(|key, _| owns.is_none_or(|owns| owns(key.as_bytes())));
-    let ((statistics, expected), mut found) = (search.run(&rows), Vec::new());
-    assert!(rows.is_empty() || cost(&replica.keyspace, record, Some(query), 1) > 0, "{context}");
-    let mut reader = Reader { owns, ..replica.reader(record) };
-    let result = reader.matches(query, Some(&statistics), search.distance_max, &mut |matches| {
-        for no in matches.documents() {
-            assert!(matches.document(no, &mut Vec::new()).is_some(), "{context}");
-            found.push(Hit {
-                key: matches.key(no).escape_ascii().to_string(),
-                distance: query.nearest.and_then(|clause| matches.distance(clause, no)),
-                price: matches.number(PRICE, no),
-                score: matches.score(no),
-            });
+    /// Repeats a read until its budget suffices. Returns its result, and the documents at its instant.
+    fn at_one_instant<T>(
+        &mut self,
+        inquiry: Inquiry<'_>,
+        read: impl Fn(&mut Reader<'_>) -> Option<T>,
+    ) -> (T, BTreeMap<String, Row>) {
+        let (mut preparation, mut budget) = (Preparation::default(), self.slice);
+        loop {
+            if !self.replica.random.one_in(3) {
+                self.prepare(preparation, inquiry);
+            }
+            let result = read(&mut Reader { owns: self.owns, ..self.replica.reader(self.record, &meter(budget)) });
+            if let Some(result) = result {
+                return (result, self.rows());
+            }
+            self.coverage.repetitions += 1;
+            self.change();
+            (preparation, budget) = (Preparation::thorough(), budget.saturating_mul(4));
         }
-        Ok(())
-    });
-    result.unwrap();
-    search.rank(&mut found);
-    let exact = |hits: &[Hit]| Vec::from_iter(hits.iter().map(|hit| (hit.key.clone(), hit.distance, hit.price)));
-    assert_eq!(exact(&found), exact(&expected), "{context}");
-    for (found, expected) in found.iter().zip(&expected) {
-        assert!((found.score - expected.score).abs() < 1e-9, "{found:?} is not {expected:?}: {context}");
     }
-    if !statistics.frequencies.is_empty() && !rows.is_empty() {
-        assert_eq!(reader.statistics(query).unwrap(), statistics, "{context}");
+
+    /// Reads each match twice, with changes in between. `None` if a snapshot is lost.
+    fn read(&mut self, snapshots: &Snapshots, saver: &Saver) -> Option<Vec<(Hit, String)>> {
+        // Under a savepoint, a search belongs to a script, and has one hold.
+        let change: fn(&mut Self) = if self.replica.has_savepoint { |_| {} } else { Self::change };
+        let mut all = Vec::new();
+        for position in 0..snapshots.count() {
+            let (mut rows, mut is_read) = (Vec::new(), false);
+            while !is_read {
+                change(self);
+                let meter = meter(self.replica.random.pick(&[3, 30, 300]));
+                let mut visit = |place: Place<'_>| {
+                    meter.spend(1);
+                    rows.push(saver.read(place));
+                    Ok(true)
+                };
+                let mut reader = self.replica.reader(self.record, &meter);
+                is_read = reader.open(snapshots, position, &mut |mut it| it.read_on(&meter, &mut visit)).unwrap()?;
+            }
+            change(self);
+            for (hit, document) in &rows {
+                let mut visit = |place: Place<'_>| {
+                    assert_eq!(saver.read(place), (hit.clone(), document.clone()), "{}", self.context);
+                    Ok(false)
+                };
+                let meter = meter(SLICE);
+                let mut reader = self.replica.reader(self.record, &meter);
+                assert!(
+                    reader
+                        .open(snapshots, position, &mut |mut it| it.read_again(hit.key.as_bytes(), &mut visit))
+                        .unwrap()?
+                );
+            }
+            all.extend(rows);
+        }
+        Some(all)
     }
-    let totals = reader.totals().unwrap();
-    assert_eq!((totals.documents, totals.backlog), (statistics.documents, 0), "{context}");
-    found.len()
+
+    fn compare_matches(&mut self, query: &Query) {
+        let (search, rows, owner) = (self.search, self.rows(), Arc::default());
+        let statistics = search.statistics(&rows);
+        let (distance_max, saver) =
+            (search.distance_max, Arc::new(Saver { nearest: query.nearest, saved: Mutex::default() }));
+        let inquiry =
+            Inquiry { owner: &owner, query, counts_words: false, statistics: Some(&statistics), distance_max };
+        let (snapshots, rows) =
+            self.at_one_instant(inquiry, |reader| reader.find(inquiry, Some(saver.clone())).unwrap());
+        self.coverage.text_scans += usize::from(self.replica.memory.readers() > 0);
+        let upheavals = self.replica.upheavals;
+        let Some(found) = self.read(&snapshots, &saver) else {
+            let may_be_lost =
+                self.replica.upheavals > upheavals || self.replica.catalog.by_id(self.record.id).is_none();
+            // Other databases than the first go with their last key.
+            return assert!(may_be_lost || self.record.database.0 > 0, "{}", self.context);
+        };
+        let (context, expected) = (&self.context, search.run(&rows, &statistics));
+        assert_eq!(found.len() as u64, snapshots.matches, "{context}");
+        found.iter().for_each(|(hit, document)| assert_eq!(*document, format!("{:?}", rows[&hit.key]), "{context}"));
+        let mut found = Vec::from_iter(found.into_iter().map(|(hit, _)| hit));
+        search.rank(&mut found);
+        let exact = |hits: &[Hit]| Vec::from_iter(hits.iter().map(|hit| (hit.key.clone(), hit.distance, hit.price)));
+        assert_eq!(exact(&found), exact(&expected), "{context}");
+        for (found, expected) in found.iter().zip(&expected) {
+            assert!((found.score - expected.score).abs() < 1e-9, "{found:?} is not {expected:?}: {context}");
+        }
+        self.coverage.hits += found.len();
+        self.coverage.saved += saver.saved.lock().unwrap().len();
+    }
+
+    fn compare_counts(&mut self, query: &Query) {
+        let owner = Arc::default();
+        let inquiry =
+            Inquiry { owner: &owner, query, counts_words: true, statistics: None, distance_max: f64::INFINITY };
+        let (statistics, rows) = self.at_one_instant(inquiry, |reader| reader.statistics(inquiry).unwrap());
+        if !rows.is_empty() {
+            assert_eq!(statistics, self.search.statistics(&rows), "{}", self.context);
+        }
+        let totals = Reader { owns: self.owns, ..self.replica.reader(self.record, &meter(u64::MAX)) }.totals();
+        assert_eq!(totals.unwrap().unwrap().documents, rows.len() as u64, "{}", self.context);
+    }
 }
 
 fn run(seeds: Range<u64>, regions: u16) {
@@ -97,21 +225,24 @@ fn run(seeds: Range<u64>, regions: u16) {
         replica.fill();
         for round in 0..100 {
             (0..replica.random.pick(&[0, 1, 3, 8, 40])).for_each(|_| replica.change());
-            let record = Arc::clone(&replica.indexes[replica.random.pick(&[0, 0, 0, 1, 1, 2])]);
-            let search = replica.random.search();
-            let query = query(&search, &record);
-            let mut preparation = Preparation::new(Arc::clone(&record), Some(Arc::clone(&query)), search.distance_max);
-            if !replica.random.one_in(3) {
-                prepare(&mut replica, &mut preparation, &mut coverage);
-            }
-            let context = format!("seed {seed}, round {round}, {search:?}");
-            coverage.hits += compare(&mut replica, &record, &search, &query, &context);
+            let record = &Arc::clone(&replica.indexes[replica.random.pick(&[0, 0, 0, 1, 1, 2])]);
+            let (search, slice) = (&replica.random.search(), replica.random.pick(&[500, 5000, 50_000, SLICE]));
+            let (query, context) = (query(search, record), format!("seed {seed}, round {round}, {search:?}"));
+            let owns = replica.random.one_in(4).then_some::<&dyn Fn(&[u8]) -> bool>(&|key| key[key.len() - 1] < b'7');
+            let mut trial =
+                Trial { replica: &mut replica, coverage: &mut coverage, record, search, slice, owns, context };
+            trial.compare_matches(&query);
+            trial.compare_counts(&query);
+            let context = trial.context;
             coverage.compressed += usize::from(replica.keyspace.saved_bytes() > 0);
             assert_eq!(replica.keyspace.measure(), replica.keyspace.memory_bytes(), "{context}");
         }
     }
-    let Coverage { hits, scans, builds, compressed } = coverage;
-    assert!(hits > 3_000 && scans.min(builds).min(compressed) > 50, "{coverage:?}");
+    let Coverage { hits, scans, builds, compressed, repetitions, text_scans, saved } = coverage;
+    assert!(
+        hits > 3_000 && [scans, builds, compressed, repetitions, text_scans, saved].iter().all(|it| *it > 50),
+        "{coverage:?}"
+    );
 }
 
 #[test]
@@ -136,11 +267,12 @@ fn an_overdue_search_fails_without_any_match() {
     let mut replica = Replica::new(0, 1, 100);
     replica.fill();
     let record = Arc::clone(&replica.indexes[0]);
-    let query = Query { filter: Filter::Or(vec![Filter::All; 100]), vectors: Vec::new(), nearest: None };
+    let (query, owner) = (&Query::new(Filter::Or(vec![Filter::All; 100]), Vec::new(), None), &Arc::default());
+    let inquiry = Inquiry { owner, query, counts_words: false, statistics: None, distance_max: 0.0 };
     // First during the build, and then during the evaluation.
     for _ in 0..2 {
-        let mut reader = Reader { is_overdue: &|| true, ..replica.reader(&record) };
-        assert_eq!(reader.matches(&query, None, 0.0, &mut |_| panic!("a partial result")), Err(Error::timeout()));
+        let found = replica.reader(&record, &Meter::new(u64::MAX, || 1, 0)).find(inquiry, None);
+        assert_eq!(found.err(), Some(Error::timeout()));
         replica.settle();
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::FieldNo;
 use crate::index::Statistics;
-use crate::query::{Filter, Pattern};
+use crate::query::{Filter, Glob, Pattern};
 use crate::schema::KeyType;
 use crate::vector::Goal;
 use larder_json::{Kind, Value};
@@ -51,6 +51,15 @@ fn edit_distance(one: &[u8], other: &[u8]) -> usize {
     row[other.len()]
 }
 
+fn is_like(parts: &[Glob], term: &[u8]) -> bool {
+    match (parts, term) {
+        ([], _) => term.is_empty(),
+        ([Glob::Any, rest @ ..], _) => (0..=term.len()).any(|skipped| is_like(rest, &term[skipped..])),
+        ([part, rest @ ..], [byte, more @ ..]) => [Glob::One, Glob::Byte(*byte)].contains(part) && is_like(rest, more),
+        (_, []) => false,
+    }
+}
+
 fn fits(patterns: &[Pattern], term: &str, field: FieldNo) -> bool {
     patterns.iter().any(|pattern| match pattern {
         Pattern::Stemmed { stem: wanted, .. } if field == BODY => stem(term) == text(wanted),
@@ -59,6 +68,7 @@ fn fits(patterns: &[Pattern], term: &str, field: FieldNo) -> bool {
         Pattern::Suffix(end) => term.ends_with(text(end)),
         Pattern::Infix(part) => term.contains(text(part)),
         Pattern::Fuzzy(word, edits) => edit_distance(word, term.as_bytes()) <= usize::from(*edits),
+        Pattern::Wildcard(parts) => is_like(parts, term.as_bytes()),
     })
 }
 
@@ -140,7 +150,7 @@ impl Row {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Hit {
     pub key: String,
     /// To the vector of the KNN clause.
@@ -192,8 +202,12 @@ impl Search {
             Filter::Word { fields, pattern } => row.has(fields, from_ref(pattern)),
             Filter::Tag { field, patterns } => row.has(&[*field], patterns),
             Filter::Phrase { fields, phrase } => fields.iter().any(|field| {
-                let mut runs = row.terms[*field].iter().flat_map(|terms| terms.windows(phrase.words.len()));
-                runs.any(|run| run.iter().zip(&phrase.words).all(|(term, word)| fits(word, term, *field)))
+                let [first, second] = &phrase.words[..] else { unreachable!("phrases have two words") };
+                let is_followed =
+                    |later: &[String]| later.iter().take(1 + phrase.slop as usize).any(|it| fits(second, it, *field));
+                let mut starts =
+                    row.terms[*field].iter().flat_map(|terms| (0..terms.len()).map(move |at| &terms[at..]));
+                starts.any(|terms| fits(first, &terms[0], *field) && is_followed(&terms[1..]))
             }),
             Filter::Numeric { field, range } => row.numbers[*field].iter().any(|it| range.contains(&it[0])),
             Filter::Geo { field, longitude, latitude, meters } => {
@@ -219,35 +233,40 @@ impl Search {
         hits.truncate(self.nearest().map_or(usize::MAX, |(_, count)| count));
     }
 
-    pub fn run(&self, rows: &BTreeMap<String, Row>) -> (Statistics, Vec<Hit>) {
-        let words = words(&self.filter);
+    pub fn statistics(&self, rows: &BTreeMap<String, Row>) -> Statistics {
         let frequency =
             |word: &Word<'_>| rows.values().filter(|row| row.has(word.fields, word.patterns)).count() as u64;
-        let statistics = Statistics {
+        Statistics {
             documents: rows.len() as u64,
             length: rows.values().map(Row::length).sum(),
-            frequencies: words.iter().map(frequency).collect(),
-        };
+            frequencies: words(&self.filter).iter().map(frequency).collect(),
+        }
+    }
+
+    /// The statistics may be those of an earlier instant.
+    pub fn run(&self, rows: &BTreeMap<String, Row>, statistics: &Statistics) -> Vec<Hit> {
+        let words = words(&self.filter);
         let hits = rows.iter().filter(|(_, row)| self.matches(&self.filter, row)).map(|(key, row)| Hit {
             key: key.clone(),
             distance: self.nearest().and_then(|(vector, _)| row.distance(vector)),
             price: row.numbers[PRICE].first().map(|it| it[0]),
-            score: SCORE * if words.is_empty() { 1.0 } else { self.bm25(row, &words, &statistics) },
+            score: SCORE * if words.is_empty() { 1.0 } else { self.bm25(row, &words, statistics) },
         });
         let mut hits = Vec::from_iter(hits);
         hits.retain(|hit| self.nearest().is_none() || hit.distance.is_some_and(|it| it <= self.distance_max));
         self.rank(&mut hits);
-        (statistics, hits)
+        hits
     }
 
     fn bm25(&self, row: &Row, words: &[Word<'_>], statistics: &Statistics) -> f64 {
-        let (all, mut score) = (statistics.documents as f64, 0.0);
-        let relative_length = row.length() as f64 * all / statistics.length as f64;
+        let (all, mut score) = (statistics.documents.max(1) as f64, 0.0);
+        let relative_length = row.length() as f64 * all / statistics.length.max(1) as f64;
         for (word, having) in words.iter().zip(&statistics.frequencies) {
             if word.clauses.iter().all(|clause| self.matches(clause, row)) {
                 let counts =
                     word.fields.iter().map(|it| row.count(*it, word.patterns) * if *it == TITLE { 3 } else { 1 });
-                let (count, rarity) = (counts.sum::<usize>() as f64, libm::log((all + 1.0) / (*having as f64 + 0.5)));
+                let (count, rarity) =
+                    (counts.sum::<usize>() as f64, libm::log((all + 1.0) / (*having.max(&1) as f64 + 0.5)));
                 score += word.weight * rarity * 2.2 * count / (count + 0.3 + 0.9 * relative_length);
             }
         }

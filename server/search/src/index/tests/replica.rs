@@ -1,14 +1,16 @@
 //! A keyspace with indexes, and everything that can happen to it between searches.
 
 use super::generator::Generator;
-use super::model::{FIELDS, Row, SCORE};
-use crate::index::{Reader, maintain};
+use super::model::{BODY, FIELDS, Row, SCORE, TITLE};
+use crate::FieldNo;
+use crate::index::{Meter, Policy, Reader, SLICE, Sacrifice, maintain, shed};
 use crate::schema::Schema;
 use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::random::SplitMix;
 use larder_base::search_catalog::{Catalog, CatalogChange, Definition, IndexRecord};
+use larder_base::search_memory::SearchMemory;
 use larder_json::{Change, Parsed};
 use larder_keyspace::cache::{Invalidation, Target};
 use larder_keyspace::collections::CollectionKind;
@@ -16,10 +18,14 @@ use larder_keyspace::collections::hash::HashMut;
 use larder_keyspace::collections::json::JsonMut;
 use larder_keyspace::compression::{CompressionMode, Compressor, Pressure};
 use larder_keyspace::{Deadline, EvictionGroup, EvictionPolicy, HashSeed, Keyspace, KeyspaceShape, Policies, ValueRef};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub const LRU: EvictionGroup = EvictionGroup::Under(EvictionPolicy::AllKeysLru);
+
+pub fn meter(budget: u64) -> Meter {
+    Meter::new(budget, || 0, u64::MAX)
+}
 
 pub struct Replica {
     pub keyspace: Keyspace,
@@ -29,7 +35,14 @@ pub struct Replica {
     pub keys: Vec<String>,
     /// For hashes and for JSON in database 0, and for hashes in database 1.
     pub indexes: Vec<Arc<IndexRecord>>,
-    has_savepoint: bool,
+    pub memory: Arc<SearchMemory>,
+    /// As in a [`Policy`].
+    pub used: BTreeSet<(u64, FieldNo)>,
+    pub unused_bytes_max: usize,
+    pub used_bytes_max: usize,
+    /// The changes that take shards away from their database.
+    pub upheavals: u64,
+    pub has_savepoint: bool,
     compressor: Arc<Compressor>,
     tick: Tick,
 }
@@ -49,6 +62,11 @@ impl Replica {
                 .map(|no| format!("{}{no}", ["a:", "a:", "a:", "b:", "b:", "b:", "a", "c:"][no % 8]))
                 .collect(),
             indexes: Vec::new(),
+            memory: Arc::default(),
+            used: BTreeSet::new(),
+            unused_bytes_max: usize::MAX,
+            used_bytes_max: usize::MAX,
+            upheavals: 0,
             has_savepoint: false,
             compressor: Compressor::new(CompressionMode::Always),
             tick: 1 << 40,
@@ -78,13 +96,45 @@ impl Replica {
         self.keys.clone().iter().for_each(|key| self.store(key.as_bytes()));
     }
 
-    pub fn settle(&mut self) {
-        assert!((0..100_000).any(|_| !maintain(&mut self.keyspace, &self.catalog, &[])));
+    pub fn maintain(&mut self, full: &[DatabaseNo]) -> bool {
+        let Self { ref catalog, ref used, ref memory, unused_bytes_max, used_bytes_max, now, .. } = *self;
+        let policy = Policy { catalog, full, used, memory, unused_bytes_max, used_bytes_max, now };
+        maintain(&mut self.keyspace, &policy, &meter(SLICE))
     }
 
-    pub fn reader<'a>(&'a mut self, record: &'a IndexRecord) -> Reader<'a> {
+    pub fn settle(&mut self) {
+        assert!((0..100_000).any(|_| !self.maintain(&[])));
+    }
+
+    pub fn reader<'a>(&'a mut self, record: &'a IndexRecord, meter: &'a Meter) -> Reader<'a> {
         self.keyspace.select(record.database);
-        Reader { keyspace: &mut self.keyspace, record, now: self.now, owns: None, is_overdue: &|| false }
+        Reader {
+            keyspace: &mut self.keyspace,
+            record,
+            now: self.now,
+            owns: None,
+            meter,
+            memory: &self.memory,
+            may_build: true,
+        }
+    }
+
+    /// Has a TEXT field indexed or dropped, or does background work.
+    fn tend(&mut self) {
+        let (id, field) = (self.indexes[self.random.below(3)].id, self.random.pick(&[TITLE, BODY]));
+        match self.random.below(40) {
+            0 => self.catalog.apply(self.catalog.version(), CatalogChange::IndexField { id, field }).unwrap(),
+            1..9 => _ = self.used.remove(&(id, field)) || self.used.insert((id, field)),
+            9..12 => {
+                let sacrifice =
+                    self.random.pick(&[Sacrifice::UnfinishedFields, Sacrifice::UsedFields, Sacrifice::IdleScans]);
+                shed(&mut self.keyspace, sacrifice, &|| true);
+            }
+            _ => {
+                let full = self.random.one_in(2).then(Default::default);
+                self.maintain(full.as_slice());
+            }
+        }
     }
 
     /// The documents that an ordinary read would see.
@@ -167,9 +217,7 @@ impl Replica {
                 }
             }
             74..80 => self.now = deadline - 4,
-            80..84 => {
-                _ = maintain(&mut self.keyspace, &self.catalog, self.random.one_in(2).then(Default::default).as_slice())
-            }
+            80..84 => self.tend(),
             84..92 if self.has_savepoint => {
                 if self.random.one_in(4) {
                     self.keyspace.release()
@@ -189,7 +237,9 @@ impl Replica {
 
     /// A change that no savepoint covers.
     fn change_for_good(&mut self, key: &[u8]) {
-        match self.random.below(100) {
+        let choice = self.random.below(100);
+        self.upheavals += u64::from(matches!(choice, 0 | 2..8));
+        match choice {
             0 => drop(self.keyspace.clear()),
             1 => self.invalidate(&key[..1]),
             2..4 => self.fill(),
