@@ -122,8 +122,8 @@ impl FeatureLevel {
     pub const SHARDS: Self = Self(5);
     /// Mirrors read large values in slices.
     pub const VALUE_CURSORS: Self = Self(5);
-    /// Queries have the syntax and plans of version 0.5, cursors leave their content in the partitions, and the metadata
-    /// group alters indexes and records the TEXT fields that all replicas index.
+    /// Queries have the syntax and plans of version 0.5, and cursors leave their content in the partitions. The
+    /// metadata group alters indexes, and records the TEXT fields that all replicas index.
     pub const SEARCH_FIELDS: Self = Self(5);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;

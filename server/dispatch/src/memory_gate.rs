@@ -40,6 +40,9 @@ pub trait MemoryGate: Send + Sync + 'static {
         WorkingMemory::default()
     }
 
+    /// Says that a search holds many rows, for which no key must be evicted.
+    fn note_large_search(&self) {}
+
     /// Whether an index may take `bytes` more as data: because they are free on every replica's node, or because keys
     /// can be evicted and `may_displace` is set. Evicts nothing.
     fn may_index(&self, _database: DatabaseNo, _bytes: usize, _may_displace: bool, _now_ns: u64) -> bool {
@@ -145,6 +148,10 @@ impl MemoryGate for Maintenance {
     fn count_searches(&self, bytes: usize) -> WorkingMemory {
         self.budget().set_search_bytes(bytes);
         self.budget().working_memory()
+    }
+
+    fn note_large_search(&self) {
+        self.budget().note_large_search();
     }
 
     fn may_index(&self, database: DatabaseNo, bytes: usize, may_displace: bool, now_ns: u64) -> bool {

@@ -37,9 +37,12 @@ impl Database {
                 .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes())
     }
 
-    /// Whether the database can be dropped: it has no items, watches or snapshot reader.
+    /// Whether the database can be dropped: it has no items, watches or readers.
     fn is_idle(&self) -> bool {
-        self.items.table.len() == 0 && self.watches.is_empty() && self.snapshot_reader.is_none()
+        self.items.table.len() == 0
+            && self.watches.is_empty()
+            && self.snapshot_reader.is_none()
+            && !crate::derived::has_readers(&self.items)
     }
 }
 

@@ -20,7 +20,8 @@ pub trait Derived: Any + Send + Sync {
     /// Whether [`Derived::before_change`] must be called.
     fn has_readers(&self) -> bool;
 
-    /// A key's collection is about to be changed or removed.
+    /// A key's collection is about to be changed or removed. A rollback does not call this, so a reader that begins
+    /// under a savepoint must end under it.
     fn before_change(&mut self, items: View<'_>, key: HashedKey<'_>);
 
     /// The keys with this prefix have become invisible.
@@ -168,9 +169,14 @@ pub fn databases<T: Derived>(
 /// Must be called before an item changes.
 #[inline(always)]
 pub(crate) fn before_change(items: &mut Items, hash: u64, at: Ref) {
-    if items.heap.derived.as_ref().is_some_and(|attachment| attachment.has_readers) {
+    if has_readers(items) {
         warn_readers(items, hash, at);
     }
+}
+
+#[inline(always)]
+pub(crate) fn has_readers(items: &Items) -> bool {
+    items.heap.derived.as_ref().is_some_and(|attachment| attachment.has_readers)
 }
 
 #[cold]

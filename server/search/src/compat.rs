@@ -6,6 +6,7 @@
 //! - single quotes make a phrase in dialect 1, and a hyphen joins two words;
 //! - LIMIT and SORTBY run in the order in which they are written;
 //! - VECTOR_RANGE does not order the results;
+//! - division by zero is infinite, and arithmetic on text is null;
 //! - a cursor holds the content of all its rows;
 //! - what 0.4 does not know is refused.
 

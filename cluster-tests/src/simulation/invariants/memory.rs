@@ -7,7 +7,7 @@ use super::{Evidence, Invariant, Scene};
 use crate::simulation::node::Node;
 use crate::simulation::runtime::{Pid, current};
 use larder_base::ids::PartitionId;
-use larder_replication::partition::Partition;
+use larder_replication::partition::{Partition, WorkingKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -85,7 +85,7 @@ impl Invariant for Memory {
         // never decided.
         let members = evidence.nodes.iter().filter(|node| evidence.metadata.nodes.contains_key(&node.member.me.node));
         for node in members {
-            let mut held = 0;
+            let mut held = node.member.budget.working_memory().held(WorkingKind::Searches);
             for partition in node.member.routes.partitions().iter() {
                 let (shown, log) = (partition.memory_bytes(), partition.log_bytes());
                 let mut state = partition.lock();

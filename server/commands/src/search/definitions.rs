@@ -135,11 +135,17 @@ async fn add_fields(node: &dyn NodePort, mut record: Arc<IndexRecord>, fields: V
             Err(CatalogError::UnknownIndex) => {}
             outcome => return outcome.map_err(failed),
         }
-        let is_successor =
-            |next: &Arc<IndexRecord>| next.id != record.id && next.arguments.starts_with(&record.arguments);
-        let next = node.search_catalog().find(record.database, &record.name).cloned().filter(is_successor);
-        record = next.ok_or_else(|| unknown_index(node, ALTER.name, &record.name))?;
+        record = successor(node, &record, ALTER.name)?;
     }
+}
+
+/// The definition by which FT.ALTER has replaced one that is gone.
+fn successor(node: &dyn NodePort, record: &IndexRecord, command: &str) -> Result<Arc<IndexRecord>, CommandError> {
+    let extends = |next: &Arc<IndexRecord>| {
+        next.arguments.strip_prefix(&record.arguments[..]).is_some_and(|added| !added.is_empty())
+    };
+    let next = node.search_catalog().find(record.database, &record.name).cloned().filter(extends);
+    next.ok_or_else(|| unknown_index(node, command, &record.name))
 }
 
 fn set_alias(context: &ConnectionContext<'_>, args: Args<'_>, may_replace: bool) -> Result<Flow, CommandError> {
@@ -207,9 +213,11 @@ pub async fn current_catalog(node: &dyn NodePort) -> Result<Catalog, CommandErro
 }
 
 /// Drops an index and its aliases on all nodes. The caller has checked the user's permissions.
-pub async fn drop_index(node: &dyn NodePort, record: &IndexRecord) -> Result<(), CommandError> {
-    let outcome = propose(node, CatalogChange::Drop { id: record.id }).await?;
-    outcome.map_err(|_| unknown_index(node, super::documents::DROPINDEX.name, &record.name))
+pub async fn drop_index(node: &dyn NodePort, mut record: Arc<IndexRecord>) -> Result<(), CommandError> {
+    while propose(node, CatalogChange::Drop { id: record.id }).await?.is_err() {
+        record = successor(node, &record, super::documents::DROPINDEX.name)?;
+    }
+    Ok(())
 }
 
 /// Drops the indexes of a database that was flushed, or of all. Without any, the metadata group is not involved.

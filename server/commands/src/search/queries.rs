@@ -1,5 +1,5 @@
-//! FT.SEARCH, FT.AGGREGATE, FT.INFO, FT.TAGVALS and FT.CURSOR. `dispatch::search` runs them in [steps](super::step). The
-//! handlers here serve transactions and scripts in single-partition mode.
+//! FT.SEARCH, FT.AGGREGATE, FT.INFO, FT.TAGVALS and FT.CURSOR. `dispatch::search` runs them in [steps](super::step).
+//! The handlers here serve transactions and scripts in single-partition mode.
 
 use super::step::{OFFLOADED, Step, node};
 use super::{Access, BASE, failed};
@@ -104,6 +104,7 @@ impl AtomicCaller<'_> {
         let (user, client) = (user.as_deref(), client.as_deref());
         let step =
             Step::begin(spec, &Access { node, user, client, database, command: spec.name, args, writes: false }, args)?;
+        step.note_fields(node, 1);
         match step.request.has_cursor() {
             true => Err(CommandError::text("ERR WITHCURSOR is not allowed in a transaction or script")),
             false => Ok(step),

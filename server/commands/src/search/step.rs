@@ -89,7 +89,6 @@ impl<'a> Step<'a> {
         let (record, _) = access.resolve(&catalog, &args[1])?;
         let identity = Identity { catalog_version: catalog.version(), command: spec.id, level: node.level() };
         let step = Self::parse(record, identity, args.from(1))?;
-        step.note_fields(node, 1);
         let timeout_ns = step.request.timeout().and_then(|timeout| timeout.as_nanos().try_into().ok());
         Ok(step.within(node, timeout_ns.unwrap_or(u64::MAX)))
     }
@@ -109,8 +108,8 @@ impl<'a> Step<'a> {
         Self { deadline_ns: (node.env().boot_ns)().saturating_add(timeout_ns), ..self }
     }
 
-    /// Records that its TEXT fields are in use, so that this node indexes them.
-    fn note_fields(&self, node: &dyn NodePort, queries: u64) {
+    /// Records that its TEXT fields are in use, so that this node indexes them. `queries` is 1 on the client's node.
+    pub fn note_fields(&self, node: &dyn NodePort, queries: u64) {
         for sought in self.request.query().iter().flat_map(|query| &query.sought) {
             let mut uses = node.clients().searches.uses.lock();
             let entry = uses.entry((self.record.id, sought.field)).or_default();
@@ -220,7 +219,10 @@ impl<'a> Step<'a> {
             if lent.task.needs_index() {
                 self.require_memory(reader)?;
             }
-            lent.task.begin(reader)
+            match lent.task.begin(reader)? {
+                Advance::Reading if !reader.meter.is_unlimited() => lent.task.advance(reader),
+                advance => Ok(advance),
+            }
         })?);
         Ok(lent.advance != Some(Advance::Unprepared))
     }

@@ -105,7 +105,9 @@ impl Cursors {
                     "ERR Cursor not found: it was opened at {}, and only that node has it",
                     node.client
                 )),
-                None => CommandError::text("ERR Cursor not found: it has ended, or belongs to another index or user"),
+                None => CommandError::text(
+                    "ERR Cursor not found: it has ended, its index was altered, or it belongs to another index or user",
+                ),
             }
         })
     }

@@ -19,6 +19,8 @@ use std::sync::Arc;
 const TRIES_MAX: usize = 250;
 const HELD_UP: CommandError =
     CommandError::text("TRYAGAIN keys are migrating, or writes are paused; the index and some of its documents remain");
+const REPLACED: CommandError =
+    CommandError::text("TRYAGAIN the index was altered or replaced meanwhile; it remains, with some of its documents");
 
 impl Searches {
     pub(super) async fn drop_index(&self, access: Access<'_>) -> Result<Bytes, SearchError> {
@@ -36,7 +38,7 @@ impl Searches {
             tries.next().ok_or(HELD_UP)?;
             (self.router.env.sleep)(RETRY_PAUSE).await;
         }
-        drop_index(access.node, &record).await?;
+        drop_index(access.node, record).await?;
         Ok(Bytes::from_static(b"+OK\r\n"))
     }
 
@@ -84,7 +86,9 @@ impl Searches {
             let Some(reply) = reply_of(router.deliver(&list, router.now()).await)? else { return Ok(None) };
             let strings: Vec<_> = strings_of(&reply)?.collect();
             let [next, type_name, keys @ ..] = &strings[..] else {
-                router.node.search_catalog().by_id(record.id).ok_or_else(|| access.unknown_index(&record.name))?;
+                let catalog = router.node.search_catalog();
+                catalog.find(database, &record.name).ok_or_else(|| access.unknown_index(&record.name))?;
+                catalog.by_id(record.id).ok_or(REPLACED)?;
                 (router.env.sleep)(RETRY_PAUSE).await;
                 continue;
             };

@@ -116,7 +116,8 @@ impl Indexer {
             let is_short = || match sacrifice {
                 Sacrifice::UnusedFields => memory.words() > room.unused,
                 Sacrifice::UnfinishedFields | Sacrifice::UsedFields => memory.words() > room.used,
-                Sacrifice::IdleScans | Sacrifice::Snapshots(_) => !memory.fits_readers(0),
+                Sacrifice::IdleScans => memory.readers() > memory.readers_max() / 4,
+                Sacrifice::Snapshots(_) => !memory.fits_readers(0),
             };
             if !is_short() {
                 continue;

@@ -140,6 +140,9 @@ impl<'a> LocalStep<'a> {
         let mut advance = self.loan.lock().advance;
         while advance == Some(Advance::Reading) {
             self.step.left_ns(&router.env)?;
+            if self.loan.lock().task.answer_cost() > OFFLOAD_COST / 8 {
+                router.memory.note_large_search();
+            }
             self.let_time_pass().await;
             let slice = async {
                 let mut state = self.partition.enter()?;

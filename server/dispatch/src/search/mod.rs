@@ -122,6 +122,7 @@ impl Searches {
         loop {
             self.catalog.await_index(&self.router, &access).await?;
             let step = contain(|| Step::begin(spec, &access, access.args))?;
+            step.note_fields(access.node, 1);
             if step.request.has_cursor() {
                 self.cursors.admit(None)?;
             }
@@ -241,6 +242,7 @@ impl Searches {
         if cost <= OFFLOAD_COST / 2 {
             return self.indexer.pacer.run(&self.router.env, async { contain(work) }).await;
         }
+        self.router.memory.note_large_search();
         let result = self.router.env.off_core(|| contain(work)).await;
         result.unwrap_or(Err(CommandError::text("ERR the node is shutting down")))
     }

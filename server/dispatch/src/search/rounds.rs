@@ -107,7 +107,7 @@ impl Searches {
         {
             round = self.ask(step, round, id, false).await?;
         }
-        while round.is_valid
+        while (round.is_valid || round.search.keeps_answers())
             && let Some(delivery) = remote.next().await
         {
             round = self.absorb(round, answer_of(delivery)?).await?;

@@ -6,7 +6,7 @@ use super::memo::{Expansion, Memo};
 use super::meter::Meter;
 use super::scoring::{self, Statistics};
 use super::shard::Shard;
-use super::words::{Pin, Standing, Text};
+use super::words::{Pin, Text};
 use crate::query::Query;
 use crate::text::excerpt;
 use crate::{Error, Result};
@@ -16,6 +16,8 @@ use roaring::RoaringBitmap;
 
 /// A scan of up to this size goes on even if other searches have taken the memory.
 const SMALL_SCAN_BYTES: usize = 64 << 10;
+/// A larger one waits this long for the scans of earlier searches to be dropped.
+const MEMORY_WAIT_MS: u64 = 500;
 /// A chunk that is too expensive is divided by this.
 const CHUNK_DIVISOR: u64 = 4;
 
@@ -23,7 +25,7 @@ const CHUNK_DIVISOR: u64 = 4;
 pub enum Texts {
     Ready,
     Unfinished,
-    /// See [`Words::choose`](super::words::Words::choose).
+    /// The search must wait for memory, or [for another](super::words::Words::choose).
     Awaited,
 }
 
@@ -59,19 +61,25 @@ pub fn provide_texts(
         if meter.is_spent() {
             return meter.check_time().map(|()| Texts::Unfinished);
         }
+        // The last eighth is left to cursors, so that a scan does not end them.
+        let memory = shard.charge.memory();
+        let is_large = |text: &&Text| !text.is_whole() && is_selected(text) && text.bytes() > SMALL_SCAN_BYTES;
+        let large = shard.words.texts.iter().find(is_large).filter(|_| !memory.fits_readers(memory.readers_max() / 8));
+        match large {
+            None => memo.short_since = None,
+            Some(_) if !meter.is_unlimited() && now < *memo.short_since.get_or_insert(now) + MEMORY_WAIT_MS => {
+                return Ok(Texts::Awaited);
+            }
+            Some(text) => {
+                return Err(Error(format!(
+                    "OOM the TEXT field `{}` has no index, and its matches do not fit in the working memory: search for \
+                     rarer words, or raise maxmemory",
+                    excerpt(&shard.schema.fields[text.field].name)
+                )));
+            }
+        }
         meter.spend(shard.fill(items, no, &is_selected, scores));
         shard.recharge();
-        let is_large_scan =
-            |it: &&Text| it.standing == Standing::Scan && is_selected(it) && it.bytes() > SMALL_SCAN_BYTES;
-        if !shard.charge.memory().fits_readers(0)
-            && let Some(field) = shard.words.texts.iter().find(is_large_scan).map(|text| text.field)
-        {
-            return Err(Error(format!(
-                "OOM the TEXT field `{}` has no index, and its matches do not fit in the working memory: search for \
-                 rarer words, or raise maxmemory",
-                excerpt(&shard.schema.fields[field].name)
-            )));
-        }
     }
 }
 

@@ -7,6 +7,7 @@ use super::words::Pin;
 use crate::query::Pattern;
 use crate::vector::Scan;
 use crate::{DocumentNo, FieldNo};
+use larder_base::clock::UnixMs;
 use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -44,7 +45,9 @@ pub struct Memo {
     owner: Weak<()>,
     /// The texts that it uses, one for each TEXT field of the query.
     pub pins: Vec<Pin>,
-    /// One for each of the query's broad patterns.
+    /// Since when its scan has lacked memory.
+    pub short_since: Option<UnixMs>,
+    /// One for each of the query's broad patterns, in their order.
     pub expansions: Vec<Expansion>,
     /// The scans of vector clauses, by their positions.
     pub scans: Vec<(usize, Scan)>,
@@ -63,6 +66,7 @@ impl Memo {
         Self {
             owner: Arc::downgrade(owner),
             pins,
+            short_since: None,
             expansions,
             scans,
             judged,
@@ -89,7 +93,8 @@ impl Memo {
     }
 
     pub fn expansion(&self, field: FieldNo, pattern: &Pattern) -> Option<&Expansion> {
-        self.expansions.iter().find(|expansion| expansion.field == field && expansion.pattern == *pattern)
+        let at = self.expansions.binary_search_by_key(&(field, pattern), |it| (it.field, &it.pattern));
+        self.expansions.get(at.ok()?)
     }
 
     pub fn scan(&self, clause: usize) -> Option<&Scan> {

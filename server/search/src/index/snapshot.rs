@@ -1,4 +1,4 @@
-//! A *snapshot* keeps the matches of a search as they were at one instant, while they are read in slices or by a cursor.
+//! A *snapshot* keeps the matches of a search as of one instant, while they are read in slices or by a cursor.
 //! It copies nothing at first. The row of a document is saved only when that is about to change.
 
 use super::documents::Documents;

@@ -187,8 +187,8 @@ impl Words {
         self.remove(at);
     }
 
-    /// The text in which a search finds its words. `None` if it should wait, since the field is being indexed and
-    /// another search is scanning it: more scans would only take the time from that build.
+    /// The text in which a search finds its words. `None` if it should wait for another search that scans the field.
+    /// Scans at the same time would all be late, and would take the time from the field's build.
     pub fn choose(
         &mut self,
         sought: &Arc<Sought>,
@@ -203,8 +203,13 @@ impl Words {
         }
         let is_being_built = whole.is_some();
         if !self.texts.iter().any(|text| text.only.as_ref() == Some(sought)) {
-            let is_scanning = |text: &Text| text.field == sought.field && !text.is_whole() && text.is_pinned();
-            if may_wait && is_being_built && self.texts.iter().any(is_scanning) {
+            let is_scanning = |text: &Text| {
+                text.field == sought.field
+                    && !text.is_whole()
+                    && text.is_pinned()
+                    && (is_being_built || !text.unfilled.is_empty())
+            };
+            if may_wait && self.texts.iter().any(is_scanning) {
                 return None;
             }
             let idle = Vec::from_iter((0..self.texts.len()).filter(|at| self.texts[*at].is_idle_scan()));

@@ -14,7 +14,7 @@ pub use restrictions::Restriction;
 use crate::FieldNo;
 use crate::compat::Grammar;
 use crate::vector::Probe;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ const QUERY_BYTES_MAX: usize = 64 << 10;
 const SCANNED_PATTERNS_MAX: usize = 64;
 /// A query with more clauses and patterns than this, or more broad patterns, [is long](Query::is_long).
 const SHORT_LENGTH_MAX: usize = 2048;
-const SHORT_BROAD_MAX: usize = 64;
+const SHORT_BROAD_MAX: usize = 512;
 
 /// TEXT fields, in ascending order. There may be none.
 pub type Fields = Arc<[FieldNo]>;
@@ -48,7 +48,7 @@ pub struct Query {
     /// One for each TEXT field that it names.
     pub sought: Vec<Arc<Sought>>,
     /// Its distinct [broad](Pattern::is_broad) patterns with their fields, unless it is long.
-    pub broad: Vec<(FieldNo, Pattern)>,
+    pub broad: BTreeSet<(FieldNo, Pattern)>,
     /// Whether it has so many clauses that its evaluation cannot be divided into short slices.
     pub is_long: bool,
 }
@@ -119,7 +119,7 @@ pub struct Phrase {
 }
 
 /// The terms that a word or tag stands for. Its bytes are normalized as those of documents are.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pattern {
     Exact(Vec<u8>),
     /// The word itself and, in a field without NOSTEM, all words with this stem.
@@ -136,7 +136,7 @@ pub enum Pattern {
 }
 
 /// A part of a wildcard pattern.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Glob {
     Byte(u8),
     /// `?`: one character.
@@ -147,7 +147,7 @@ pub enum Glob {
 
 impl Query {
     pub fn new(filter: Filter, vectors: Vec<VectorClause>, nearest: Option<usize>) -> Self {
-        let (mut texts, mut broad, mut length) = (BTreeMap::<_, Option<Vec<_>>>::new(), Vec::new(), 0);
+        let (mut texts, mut broad, mut length) = (BTreeMap::<_, Option<Vec<_>>>::new(), BTreeSet::new(), 0);
         filter.each_clause(&mut |clause| {
             let (fields, words): (&[FieldNo], Vec<&Pattern>) = match clause {
                 Filter::Word { fields, pattern } => (fields, vec![pattern]),
@@ -157,8 +157,8 @@ impl Query {
             };
             length += 1 + fields.len() * words.len();
             for (&field, &pattern) in fields.iter().flat_map(|field| words.iter().map(move |word| (field, word))) {
-                if pattern.is_broad() && broad.len() <= SHORT_BROAD_MAX && !broad.contains(&(field, pattern.clone())) {
-                    broad.push((field, pattern.clone()));
+                if pattern.is_broad() && broad.len() <= SHORT_BROAD_MAX {
+                    broad.insert((field, pattern.clone()));
                 }
                 if !matches!(clause, Filter::Tag { .. }) {
                     let listed = texts.entry(field).or_insert(Some(Vec::new()));
@@ -169,7 +169,7 @@ impl Query {
         });
         let is_long = length > SHORT_LENGTH_MAX || broad.len() > SHORT_BROAD_MAX;
         let sought = texts.into_iter().map(|(field, patterns)| Arc::new(Sought { field, patterns })).collect();
-        Self { filter, vectors, nearest, sought, broad: if is_long { Vec::new() } else { broad }, is_long }
+        Self { filter, vectors, nearest, sought, broad: if is_long { BTreeSet::new() } else { broad }, is_long }
     }
 
     /// Whether words add to its scores, which then need statistics. Negated words do not.

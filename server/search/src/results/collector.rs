@@ -15,6 +15,8 @@ pub(super) struct Collector {
     pub total: u64,
     pub kept: Kept,
     pub budget: Budget,
+    /// Whether a partition has kept the content of a row.
+    pub has_deferred: bool,
 }
 
 pub(super) enum Kept {
@@ -32,7 +34,7 @@ impl Collector {
                 Kept::Top(Top { rows: Vec::new(), order: order.clone(), bound, after })
             }
         };
-        Self { total: 0, kept, budget: Budget::new(bytes_max) }
+        Self { total: 0, kept, budget: Budget::new(bytes_max), has_deferred: false }
     }
 
     pub fn len(&self) -> usize {
@@ -72,7 +74,9 @@ impl Collector {
             Kept::Groups(groups) => (0..count).try_for_each(|_| groups.absorb(input, &mut self.budget)),
             Kept::Top(top) => {
                 for _ in 0..count {
-                    top.add(&mut read_row(input).ok_or_else(malformed)?, &mut self.budget)?;
+                    let mut row = read_row(input).ok_or_else(malformed)?;
+                    self.has_deferred |= row.deferred().is_some();
+                    top.add(&mut row, &mut self.budget)?;
                 }
                 Ok(())
             }

@@ -39,8 +39,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    pub(super) fn new(request: Arc<Request>, id: u64, mut rows: Vec<Row>, total: u64) -> Self {
-        let (mut rest, has_snapshots) = (Vec::new(), rows.iter().any(|row| row.deferred().is_some()));
+    pub(super) fn new(request: Arc<Request>, id: u64, mut rows: Vec<Row>, total: u64, has_snapshots: bool) -> Self {
+        let mut rest = Vec::new();
         let count = request.cursor.map_or(usize::MAX, |cursor| cursor.count).min(rows.len());
         rows.drain(count..).for_each(|row| put_row(&mut rest, &row));
         rest.shrink_to_fit();
@@ -83,6 +83,15 @@ impl Cursor {
         self.lacking = lacking.map(|(at, row)| (row.key.clone(), at)).collect();
     }
 
+    pub(super) fn lacks_content(&self) -> bool {
+        !self.lacking.is_empty()
+    }
+
+    /// Whether rows follow the page.
+    pub(super) fn has_more(&self) -> bool {
+        self.read_bytes < self.rest.len()
+    }
+
     /// The keys and digests of the page's rows that lack their content.
     pub(super) fn wanted(&self) -> Vec<(Vec<u8>, u64)> {
         self.lacking.iter().filter_map(|(key, at)| Some((key.clone(), self.page[*at].deferred()?))).collect()
@@ -109,10 +118,10 @@ impl Cursor {
 
     /// Writes the page, or nothing if it fails. The reply repeats each name in each row, and may be too large for that.
     pub(super) fn write(mut self, bytes_max: usize, out: &mut ReplyBuffer) -> Result<Finished> {
-        if !self.lacking.is_empty() {
+        if self.lacks_content() {
             return Err(Error(
                 "ERR Cursor lost: unread rows have changed, and their old values were dropped for lack of memory, or \
-                 with a leader; run the aggregation again"
+                 with a change of leader, mode or database; run the aggregation again"
                     .into(),
             ));
         }
@@ -121,7 +130,7 @@ impl Cursor {
             let named: usize = plan.outputs.iter().map(|(name, column)| name.len() + row.get(*column).bytes()).sum();
             reply.take(row.key.len() + named + plan.everything.map_or(0, |column| row.get(column).bytes()))?;
         }
-        let has_more = self.read_bytes < self.rest.len();
+        let has_more = self.has_more();
         write_page(&self.request, &page, self.total, if has_more { self.id } else { 0 }, out);
         let used = if plan.is_grouped { Vec::new() } else { page.into_iter().map(|row| row.key.into()).collect() };
         Ok(Finished { used, cursor: has_more.then_some(self) })

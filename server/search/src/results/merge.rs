@@ -120,6 +120,9 @@ impl Search {
 
     /// Returns whether another round follows.
     pub fn end_round(&mut self) -> bool {
+        if self.header.round == Round::Content {
+            return self.end_content_round();
+        }
         match (self.header.round, &mut self.collector.kept, self.request.plan.window()) {
             (Round::Statistics, ..) => {
                 self.header.statistics = Some(std::mem::take(&mut self.statistics));
@@ -129,14 +132,30 @@ impl Search {
                 self.header.after = Some(top.select(window.offset - 1).clone());
                 self.header.round = Round::Rows;
             }
-            // A key that has migrated since has left its old value behind.
-            (Round::Content, ..) if !self.asks_all && self.cursor.iter().any(|it| !it.wanted().is_empty()) => {
-                self.asks_all = true;
-            }
             _ => return false,
         }
         self.restart_round();
         true
+    }
+
+    fn end_content_round(&mut self) -> bool {
+        let (Some(cursor), Some(lease)) = (&self.cursor, &mut self.header.cursor) else { return false };
+        if cursor.lacks_content() && !self.asks_all {
+            // A key that has migrated since has left its old value behind.
+            self.asks_all = true;
+        } else if lease.keep_ms > 0 && (cursor.lacks_content() || !cursor.has_more()) {
+            // The snapshots may keep rows that the client's node has dropped.
+            lease.keep_ms = 0;
+        } else {
+            return false;
+        }
+        self.restart_round();
+        true
+    }
+
+    /// Whether the answers of a round count even if that is restarted. A partition sends a saved row only once.
+    pub fn keeps_answers(&self) -> bool {
+        self.cursor.is_some()
     }
 
     /// The estimated nanoseconds of [`Self::finish`].
@@ -163,7 +182,7 @@ impl Search {
         if self.request.timeout().is_some_and(|timeout| cost > timeout.as_nanos()) {
             return Err(Error::timeout());
         }
-        let Collector { total, kept, budget } = self.collector;
+        let Collector { total, kept, budget, has_deferred } = self.collector;
         let mut table = match kept {
             Kept::Groups(groups) => Table { total: groups.len() as u64, rows: groups.into_rows(), budget },
             Kept::Top(top) => Table {
@@ -173,7 +192,11 @@ impl Search {
             },
         };
         plan.later.iter().try_for_each(|stage| table.run(stage))?;
-        Self::resume(Cursor::new(self.request, self.cursor_id, table.rows, table.total), self.bytes_max, out)
+        Self::resume(
+            Cursor::new(self.request, self.cursor_id, table.rows, table.total, has_deferred),
+            self.bytes_max,
+            out,
+        )
     }
 }
 

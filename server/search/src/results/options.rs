@@ -163,8 +163,8 @@ impl<'a> Options<'a> {
         self.grammar.require_current(option)
     }
 
-    /// Removes the limit of the last step. A SORTBY and the limits next to it are one step, which sorts first, and whose
-    /// last limit counts.
+    /// Removes the limit of the last step. A SORTBY and the limits next to it are one step, which sorts first, and
+    /// whose last limit counts.
     fn take_limit(&mut self) -> Option<Window> {
         let at = self.last_step().filter(|_| self.grammar.is_current())?;
         let Clause::Limit(window) = self.pipeline[at] else { return None };

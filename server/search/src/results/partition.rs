@@ -68,9 +68,9 @@ impl Request {
     /// Does a whole [`Task`] under one hold. The reader's meter must have no limit.
     pub fn answer(self: &Arc<Self>, header: &[u8], reader: &mut Reader<'_>, bytes_max: usize) -> Result<Vec<u8>> {
         let mut task = Task::new(Arc::clone(self), header, bytes_max)?;
-        match task.begin(reader)? {
-            Advance::Answered => Ok(task.take_answer()()),
-            _ => Err(crate::Error::timeout()),
+        match task.begin(reader)? == Advance::Reading && task.advance(reader)? == Advance::Answered {
+            true => Ok(task.take_answer()()),
+            false => Err(crate::Error::timeout()),
         }
     }
 }
@@ -121,7 +121,7 @@ impl Task {
         self.preparation.unsliced_cost
     }
 
-    /// Finds the matches of this instant, and reads their rows while the meter lasts.
+    /// Finds the matches of this instant.
     pub fn begin(&mut self, reader: &mut Reader<'_>) -> Result<Advance> {
         let (round, plan) = (self.header.round, &self.request.plan);
         self.collector = Collector::new(&plan.collection, self.header.after.clone(), self.bytes_max);
@@ -152,7 +152,7 @@ impl Task {
             self.preparation = Preparation::thorough();
             return Ok(Advance::Unprepared);
         }
-        self.advance(reader)
+        Ok(Advance::Reading)
     }
 
     /// Reads rows while the meter lasts.

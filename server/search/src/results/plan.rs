@@ -6,6 +6,7 @@ use super::options::{Clause, Load, Options, Order, Reduce, Window};
 use super::row::{Budget, ColumnNo, Row, SortKey, Value};
 use super::source::{Purpose, Source};
 use super::{Kind, shown};
+use crate::compat::Grammar;
 use crate::query::Query;
 use crate::schema::{Field, FieldKind, KeyType, Schema, Selector};
 use crate::vector::Goal;
@@ -90,6 +91,7 @@ impl Plan {
     pub fn new(kind: Kind, schema: &Schema, query: &Query, options: &Options<'_>) -> Result<Self> {
         let mut planner = Planner {
             schema,
+            grammar: options.grammar,
             plan: Self::default(),
             properties: Vec::new(),
             group_columns: 0,
@@ -162,6 +164,7 @@ enum Binding {
 
 struct Planner<'a> {
     schema: &'a Schema,
+    grammar: Grammar,
     plan: Plan,
     /// What the reply would have at this point, in order.
     properties: Vec<(Vec<u8>, Binding)>,
@@ -339,7 +342,7 @@ impl Planner<'_> {
     fn expression(&mut self, text: &[u8]) -> Result<Expression> {
         self.count_text(text)?;
         self.add_cost(3 * text.len());
-        Expression::parse(text, &mut |name| self.resolve(name, Purpose::Operand))
+        Expression::parse(text, self.grammar, &mut |name| self.resolve(name, Purpose::Operand))
     }
 
     fn count_text(&mut self, text: &[u8]) -> Result<()> {

@@ -360,6 +360,10 @@ fn tags_are_listed_and_places_filtered() {
 fn during_an_upgrade_plans_are_those_of_version_0_4() {
     let mut cluster = Cluster { grammar: Grammar::Previous, ..Cluster::new(SCHEMA, HASHES, 2) };
     assert_eq!(cluster.run(Kind::Aggregate, "* LIMIT 0 2 SORTBY 1 @n").unwrap(), "[5 [n 9] [n 10]]");
+    assert_eq!(
+        cluster.run(Kind::Aggregate, "* LIMIT 0 1 APPLY 1/0 AS i APPLY 'a'*2 AS t").unwrap(),
+        "[5 [i inf t nil]]"
+    );
     let range = "@v:[VECTOR_RANGE#4#$p] NOCONTENT PARAMS 2 p A DIALECT 2";
     assert_eq!(cluster.run(Kind::Search, range).unwrap(), "[4 a b c d]");
     assert!(cluster.request(Kind::Aggregate, "* LOAD * WITHCURSOR").unwrap().plan.deferred_columns.is_none());
@@ -426,6 +430,15 @@ fn a_cursor_keeps_only_keys_and_the_old_values_of_unread_rows() {
     assert_eq!(cluster.memory.readers(), 0);
     change(&mut cluster, 300..900);
     assert_eq!(cluster.read(Some(1000)).unwrap(), page(300..900, 0));
+    assert_eq!(cluster.memory.readers(), 0);
+}
+
+#[test]
+fn a_cursor_that_has_ended_keeps_no_rows_that_it_never_had() {
+    let mut cluster = Cluster::new(SCHEMA, &long_hashes(), 2);
+    assert_eq!(cluster.run(Kind::Aggregate, &format!("{LONG_CURSOR} LIMIT 0 150")).unwrap(), page(0..100, 77));
+    assert_eq!(cluster.read(None).unwrap(), page(100..150, 0));
+    (0..1800).for_each(|n| set(&mut cluster.partitions[n % 2], &format!("k{:03}", n / 2), "body", "new"));
     assert_eq!(cluster.memory.readers(), 0);
 }
 

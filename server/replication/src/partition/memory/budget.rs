@@ -193,6 +193,12 @@ impl MemoryBudget {
     /// Sets the working memory of searches.
     pub fn set_search_bytes(&self, bytes: usize) {
         self.searches_bytes.store(bytes, Ordering::Relaxed);
+        self.fragmentation.note_search_memory(bytes);
+    }
+
+    /// Keeps the rows of a running search from being taken for fragmentation.
+    pub fn note_large_search(&self) {
+        self.fragmentation.note_large_search();
     }
 
     /// Gives the share of working memory the proportion of a large node, for a simulation with small limits.
@@ -211,7 +217,8 @@ impl MemoryBudget {
             () if self.lacks_victims.load(Ordering::Relaxed) || uncharged > account.share / 2 => before,
             () => account.share,
         };
-        let is_large = self.fragmentation.record(resident.saturating_sub(uncharged), self.allowed_bytes(), bytes_max);
+        let working = self.fragmentation.working_bytes(uncharged, account.share);
+        let is_large = self.fragmentation.record(resident.saturating_sub(working), self.allowed_bytes(), bytes_max);
         if self.fragmentation.bytes() > before {
             self.request_eviction();
         }

@@ -12,18 +12,40 @@ const SLACK_BYTES_MIN: usize = 2 * 1024 * 1024;
 const STEP_DIVISOR: usize = 64;
 /// Consecutive measurements that may show an excess before it counts. The allocator returns memory within four.
 const TOO_LARGE_MAX: usize = 6;
+/// The measurements after a large search in which no excess counts: at least a second.
+const SEARCH_MEASUREMENTS: usize = 100;
+/// What searches may leave behind beyond the share. The fixed part of a container's headroom has room for it.
+const SEARCH_RESIDUE_MAX: usize = 32 * 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct Fragmentation {
     bytes: AtomicUsize,
     /// How many measurements in a row found too much resident memory.
     too_large: AtomicUsize,
+    /// How many more measurements may include the rows of a large search, which no account has.
+    excused: AtomicUsize,
+    /// The most working memory that searches have held. Its small blocks share pages with those that stay.
+    search_peak: AtomicUsize,
 }
 
 impl Fragmentation {
     #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
+    }
+
+    pub fn note_search_memory(&self, bytes: usize) {
+        self.search_peak.fetch_max(bytes, Relaxed);
+    }
+
+    pub fn note_large_search(&self) {
+        self.excused.store(SEARCH_MEASUREMENTS, Relaxed);
+    }
+
+    /// The resident memory that is due to working memory, of which `held` bytes are counted. What searches have left
+    /// behind belongs to that, and displaces no key.
+    pub fn working_bytes(&self, held: usize, share: usize) -> usize {
+        held.max((2 * self.search_peak.load(Relaxed)).min(share + SEARCH_RESIDUE_MAX))
     }
 
     /// Takes a measurement, and counts at most `bytes_max` from now on. Returns true if freed memory should be
@@ -33,7 +55,8 @@ impl Fragmentation {
         // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
         // resident memory follows late and not in proportion.
         let (least, most) = (limit.saturating_add(slack / 2), limit.saturating_add(slack));
-        let too_large = if resident > most { self.too_large.load(Relaxed) + 1 } else { 0 };
+        let is_excused = self.excused.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+        let too_large = if resident > most && !is_excused { self.too_large.load(Relaxed) + 1 } else { 0 };
         self.too_large.store(too_large, Relaxed);
         let bytes = match too_large > TOO_LARGE_MAX {
             true => self.bytes() + (resident - most).min(step),
@@ -61,5 +84,18 @@ mod tests {
         assert_eq!(after(100, 2 * limit), (true, limit / 8));
         assert_eq!(after(100, limit + limit / SLACK_DIVISOR / 2), (false, limit / 8), "between the bounds");
         assert_eq!(after(100, limit), (false, 0));
+    }
+
+    #[test]
+    fn a_large_search_displaces_nothing() {
+        let (fragmentation, limit) = (Fragmentation::default(), 256 << 20);
+        assert_eq!(fragmentation.working_bytes(5, 100), 5);
+        fragmentation.note_search_memory(50);
+        fragmentation.note_large_search();
+        (0..SEARCH_MEASUREMENTS + TOO_LARGE_MAX)
+            .for_each(|_| assert!(fragmentation.record(2 * limit, limit, limit / 8)));
+        assert_eq!((fragmentation.bytes(), fragmentation.working_bytes(5, 100)), (0, 100));
+        fragmentation.record(2 * limit, limit, limit / 8);
+        assert!(fragmentation.bytes() > 0);
     }
 }

@@ -188,8 +188,7 @@ impl Trial<'_> {
         let Some(found) = self.read(&snapshots, &saver) else {
             let may_be_lost =
                 self.replica.upheavals > upheavals || self.replica.catalog.by_id(self.record.id).is_none();
-            // Other databases than the first go with their last key.
-            return assert!(may_be_lost || self.record.database.0 > 0, "{}", self.context);
+            return assert!(may_be_lost, "{}", self.context);
         };
         let (context, expected) = (&self.context, search.run(&rows, &statistics));
         assert_eq!(found.len() as u64, snapshots.matches, "{context}");
