@@ -17,7 +17,8 @@ async function langChain() {
   // It names new keys by the number of documents, so a wrong one would overwrite some.
   for (const [turn, store] of stores.entries()) {
     const numbers = [0, 1, 2].map((offset) => 3 * turn + offset);
-    const parity = (number) => (number % 2 ? "odd" : "even");
+    // It escapes the quotes of the metadata, which makes them a part of the first and the last word.
+    const parity = (number) => (number % 2 ? "an odd number" : "an even number");
     await store.addDocuments(numbers.map((it) => ({ pageContent: `note ${it}`, metadata: { parity: parity(it) } })));
   }
   assert.equal((await clients[0].keys("doc:notes:*")).length, 3 * stores.length);
