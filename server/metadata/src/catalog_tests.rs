@@ -25,7 +25,7 @@ fn a_retry_succeeds_and_changes_nothing_but_a_rival_is_refused() {
     assert_eq!((catalog.version(), catalog.find(DatabaseNo(2), b"a").unwrap().id), (3, 4));
     catalog.apply(6, CatalogChange::Barrier).unwrap();
     (7..).zip([1, 4, 4]).for_each(|(request, id)| catalog.apply(request, CatalogChange::IndexWords { id }).unwrap());
-    assert_eq!((catalog.version(), catalog.indexes_words(1), catalog.indexes_words(4)), (4, false, true));
+    assert_eq!((catalog.version(), catalog.indexes_words(1, 0), catalog.indexes_words(4, 0)), (4, false, true));
 }
 
 #[test]

@@ -10,6 +10,8 @@ use tokio::sync::Mutex;
 
 /// After this much work, the core polls its sockets.
 const YIELD_AFTER_NS: u64 = 100_000;
+/// A write passes through about this many turns of the event loop, and would wait for a slice in each.
+const YIELDS_MAX: u32 = 8;
 /// What a slice counts for at least, since simulated time stands still during work.
 const SLICE_NS_MIN: u64 = 1000;
 
@@ -22,7 +24,14 @@ impl Pacer {
     pub async fn run<T>(&self, env: &Env, slice: impl Future<Output = T>) -> T {
         let mut spent_ns = self.0.here().lock().await;
         if *spent_ns >= YIELD_AFTER_NS {
-            tokio::task::yield_now().await;
+            // A busy core leaves a third of its time to searches.
+            let resume_ns = (env.boot_ns)() + 2 * *spent_ns;
+            for _ in 0..YIELDS_MAX {
+                tokio::task::yield_now().await;
+                if (env.boot_ns)() >= resume_ns {
+                    break;
+                }
+            }
             *spent_ns = 0;
         }
         let mut slice = std::pin::pin!(slice);
