@@ -93,8 +93,13 @@ fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
     let mut cluster = Cluster::start_at(places.collect(), &[NO_MERGES_BY_LOAD, "--replica-port", &port.to_string()]);
     cluster.wait_balanced();
     fill(&cluster);
-    let (home, replica) = (cluster_port(&cluster, 1), SocketAddr::new(cluster[2].address().ip(), port));
-    until("each master has a replica", || servers(&cluster, 0).get(&replica).is_some_and(|it| it.1 == Some(home)));
+    let home = cluster_port(&cluster, 1);
+    // Which node that is depends on the order in which they have joined.
+    let (replica, _) = wait_until("each master has a replica", LIMIT, || {
+        let all = servers(&cluster, 0);
+        let replica = all.iter().find(|(_, server)| server.1 == Some(home)).map(|(address, _)| *address);
+        replica.filter(|_| all.values().filter(|server| server.1.is_some()).count() == 3).ok_or(format!("{all:?}"))
+    });
     let (before, key) = (servers(&cluster, 0), connect(home).call("RANDOMKEY").text());
     let (read, write) = (format!("GET {key}"), format!("SET {key} v"));
     let is_sent_to = |client: &mut Client, line: &str, to: SocketAddr| matches!(client.words(line).unwrap(), Value::Error(error) if error.ends_with(&format!(" {to}")));

@@ -159,7 +159,9 @@ fn a_command_that_ends_all_nodes_is_skipped_at_the_third_start() {
     client.flush().unwrap();
     let ends = supervise(&mut cluster, |cluster| {
         let values = |node: usize| cluster[node].connect().ok()?.words("MGET {k}kept {k} {k}before {k}after").ok();
-        (0..3).all(|node| values(node).is_some_and(|values| text(values) == "yes,old,1,1"))
+        // A node can forward the read while its own replica has yet to apply the transaction.
+        let have_all_applied = || run_larder(&["check", &cluster[0].address().to_string()]).unwrap().status.success();
+        (0..3).all(|node| values(node).is_some_and(|values| text(values) == "yes,old,1,1")) && have_all_applied()
     });
     assert!(ends.iter().all(|ends| *ends <= 2) && ends.contains(&2), "{ends:?}");
     cluster.wait_ready();

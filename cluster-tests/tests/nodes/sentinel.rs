@@ -14,9 +14,11 @@ fn texts(value: &Value) -> Vec<String> {
     value.elements().iter().map(text).collect()
 }
 
-/// The node that `asked` names, if any.
+/// The node that `asked` names, if any. A node that changes its role may close the connection, but only once.
 fn named_by(cluster: &Cluster, asked: usize) -> Option<usize> {
-    let address = cluster[asked].connect().unwrap().say("SENTINEL GET-MASTER-ADDR-BY-NAME shop");
+    const QUESTION: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME shop";
+    let connect = || cluster[asked].connect().unwrap();
+    let address = connect().words(QUESTION).or_else(|_| connect().words(QUESTION)).unwrap().shown();
     (0..cluster.len()).find(|node| address == at(cluster, *node))
 }
 
