@@ -107,7 +107,7 @@ mod tests {
     /// Whether a handler works on a partition, and whether it changes it.
     fn changes_data(spec: &CommandSpec) -> Option<bool> {
         match spec.handler {
-            Handler::Read(_) | Handler::ReadFanout(..) | Handler::ReadAll(..) | Handler::Scan(_) => Some(false),
+            Handler::Read(_) | Handler::ReadFanout(..) | Handler::ReadAll(..) | Handler::Scan(..) => Some(false),
             Handler::Write(_) | Handler::WriteFanout(..) | Handler::WriteAll(..) => Some(true),
             Handler::Container(_) | Handler::Connection(_) | Handler::Control(_) => None,
         }
@@ -135,7 +135,7 @@ mod tests {
             assert_eq!(spec.flags.contains(Flags::WRITE), writes, "{name}");
             assert_eq!(spec.flags.contains(Flags::READONLY), !writes, "{name}");
             let whole_keyspace =
-                matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_));
+                matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(..));
             assert_eq!(spec.keys == KeySpec::None, whole_keyspace, "{name}");
         }
     }

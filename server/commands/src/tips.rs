@@ -26,14 +26,14 @@ pub fn of(spec: &CommandSpec) -> Vec<&'static str> {
     let (request, fanout) = match spec.handler {
         Handler::ReadFanout(_, fanout) | Handler::WriteFanout(_, fanout) => ("request_policy:multi_shard", fanout),
         Handler::ReadAll(_, fanout) | Handler::WriteAll(_, fanout) => (ALL_SHARDS, fanout),
-        Handler::Scan(_) => return vec![VARIES, "request_policy:special", SPECIAL],
+        Handler::Scan(..) => return vec![VARIES, "request_policy:special", SPECIAL],
         _ => return Vec::new(),
     };
     let mut tips = vec![request];
     match fanout {
         Fanout::Sum => tips.push("response_policy:agg_sum"),
-        Fanout::AllOk => tips.push(ALL_SUCCEED),
-        Fanout::Concat => tips.push(UNORDERED),
+        Fanout::AllOk | Fanout::StoredPairs => tips.push(ALL_SUCCEED),
+        Fanout::Concat | Fanout::ListedKeys => tips.push(UNORDERED),
         Fanout::Any => tips.extend([VARIES, SPECIAL]),
         Fanout::PerKey => {}
     }

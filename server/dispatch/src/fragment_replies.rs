@@ -24,11 +24,11 @@ pub fn merge(fanout: Fanout, parts: &[PartitionReply], out: &mut ReplyBuffer) ->
     match fanout {
         Fanout::PerKey => per_key(parts, out),
         Fanout::Sum => sum(parts, out),
-        Fanout::AllOk => {
+        Fanout::AllOk | Fanout::StoredPairs => {
             out.ok();
             Ok(())
         }
-        Fanout::Concat => concat(parts, out),
+        Fanout::Concat | Fanout::ListedKeys => concat(parts, out),
         Fanout::Any => {
             match parts.iter().find(|part| !is_null(&part.reply)) {
                 Some(part) => out.raw(&part.reply),

@@ -115,7 +115,7 @@ fn resolve(command: &[Vec<u8>]) -> Result<DataFn, String> {
         return Err(format!("ERR wrong number of arguments for '{full_name}' command"));
     }
     match spec.handler {
-        Handler::Read(run) | Handler::Write(run) | Handler::Scan(run) => Ok(run),
+        Handler::Read(run) | Handler::Write(run) | Handler::Scan(run, _) => Ok(run),
         Handler::ReadFanout(run, _) | Handler::WriteFanout(run, _) => Ok(run),
         Handler::ReadAll(run, _) | Handler::WriteAll(run, _) => Ok(run),
         Handler::Container(_) | Handler::Connection(_) | Handler::Control(_) => Err("ERR not a data command".into()),

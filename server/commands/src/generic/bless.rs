@@ -4,6 +4,7 @@ use super::scan;
 use crate::help;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
+use larder_engine::spec::Scan;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::changes::{self, ChangeKind};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -74,8 +75,10 @@ pub static SCAN: CommandSpec = CommandSpec {
     usage: "cursor NO-EVICT [COUNT count]",
     summary: "Iterate over the blessed keys of the database with a cursor.",
     differs: "As SCAN.",
-    scans_blessed: true,
-    handler: Handler::Scan(|context, args, reply| scan::step_from_cursor(context, BlessedScan::of(args).args(), reply)),
+    handler: Handler::Scan(
+        |context, args, reply| scan::step_from_cursor(context, BlessedScan::of(args).args(), reply),
+        Scan::Blessed,
+    ),
     ..scan::SCAN
 };
 

@@ -9,6 +9,7 @@ use crate::collection_scan::NamesOnly;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::number;
 use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::spec::Scan;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_protocol::{Args, ReplyBuffer, SLOTS, Slot, scan, slot_of};
 
@@ -21,8 +22,7 @@ pub static CLUSTERSCAN: CommandSpec = CommandSpec {
     usage: "cluster-cursor [MATCH pattern] [COUNT count] [TYPE type] [SLOT slot]",
     summary: "Iterate over the keys of all nodes with a cursor.",
     differs: "From Valkey 9.1. Any node takes any cursor, on both ports. Keys do not come in the order of their slots, and a scan of one slot visits at least its whole partition. A script on the cluster port cannot reach other nodes with it.",
-    scans_cluster: true,
-    handler: Handler::Scan(step),
+    handler: Handler::Scan(step, Scan::Cluster),
     ..SCAN
 };
 

@@ -17,8 +17,7 @@ pub static KEYS: CommandSpec = CommandSpec {
     differs: "Bytes of a range compare as signed, as Redis's do on x86-64.",
     categories: &["@dangerous"],
     work: Work::Items,
-    lists_keys: true,
-    handler: Handler::ReadAll(read, Fanout::Concat),
+    handler: Handler::ReadAll(read, Fanout::ListedKeys),
     ..CommandSpec::BASE
 };
 

@@ -16,6 +16,7 @@ use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
 use larder_engine::node::node_of;
 use larder_engine::scripting::runner::holds_all;
+use larder_engine::spec::Scan;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work, internal};
 use larder_keyspace::Keyspace;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, slot_of};
@@ -32,7 +33,7 @@ pub static SCAN: CommandSpec = CommandSpec {
     complexity: "O(COUNT) per call",
     differs: "The cursor is a position in the order of the keys' hashes, so it stays valid while nodes are added and removed. On the cluster port, a node has the keys that it leads, or has led in the last minute.",
     work: Work::Step,
-    handler: Handler::Scan(step),
+    handler: Handler::Scan(step, Scan::Keys),
     ..CommandSpec::BASE
 };
 
@@ -42,7 +43,7 @@ pub static ATOMIC_SCAN: CommandSpec = CommandSpec {
     id: internal::ATOMIC_SCAN_ID,
     level: FeatureLevel::ATOMIC_SCAN,
     since: "internal",
-    handler: Handler::Scan(step_from_cursor),
+    handler: Handler::Scan(step_from_cursor, Scan::Keys),
     ..SCAN
 };
 

@@ -19,8 +19,7 @@ pub static MSET: CommandSpec = CommandSpec {
     summary: "Store several strings.",
     complexity: "O(N), N keys",
     event: Event::Named("set"),
-    stores_pairs: true,
-    handler: Handler::WriteFanout(mset, Fanout::AllOk),
+    handler: Handler::WriteFanout(mset, Fanout::StoredPairs),
     ..CommandSpec::BASE
 };
 

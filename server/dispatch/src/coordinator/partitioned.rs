@@ -75,7 +75,7 @@ pub(crate) struct Partitioned {
 
 /// Whether a command needs no dry run, since its reply is always OK.
 fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
-    matches!(spec.handler, Handler::WriteFanout(_, Fanout::AllOk)) && !args.len().is_multiple_of(2)
+    matches!(spec.handler, Handler::WriteFanout(_, Fanout::StoredPairs)) && !args.len().is_multiple_of(2)
 }
 
 impl Part {

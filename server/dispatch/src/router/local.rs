@@ -93,7 +93,7 @@ impl EncodedBatch {
     fn keys_alone(&self) -> Option<KeysScan> {
         let mut reader = BatchReader::new(&self.bytes);
         let command = reader.next_command().ok()??;
-        (self.count == 1 && command.spec.lists_keys).then(|| KeysScan::new(command.options, &command.args[1]))
+        (self.count == 1 && command.spec.lists_keys()).then(|| KeysScan::new(command.options, &command.args[1]))
     }
 }
 

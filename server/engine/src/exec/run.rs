@@ -23,7 +23,9 @@ impl Handler {
     /// The handler for one partition's items; `None` if the command does not work on items.
     pub fn data(&self) -> Option<Run> {
         match self {
-            Self::Read(run) | Self::ReadFanout(run, _) | Self::ReadAll(run, _) | Self::Scan(run) => Some((*run, false)),
+            Self::Read(run) | Self::ReadFanout(run, _) | Self::ReadAll(run, _) | Self::Scan(run, _) => {
+                Some((*run, false))
+            }
             Self::Write(run) | Self::WriteFanout(run, _) | Self::WriteAll(run, _) => Some((*run, true)),
             Self::Container(_) | Self::Connection(_) | Self::Control(_) => None,
         }

@@ -13,6 +13,7 @@ pub mod migration;
 pub mod request_id;
 pub mod transaction;
 
+use crate::spec::Scan;
 use crate::spec::table;
 use crate::{CommandError, CommandSpec, Handler};
 use larder_base::feature_level::FeatureLevel;
@@ -37,7 +38,7 @@ pub const SEARCH_STEP_ID: u16 = 0xFF2A;
 #[inline]
 pub fn in_script(spec: &'static CommandSpec, level: FeatureLevel) -> &'static CommandSpec {
     match spec.handler {
-        Handler::Scan(_) if !spec.scans_cluster && !spec.scans_blessed && level >= FeatureLevel::ATOMIC_SCAN => {
+        Handler::Scan(_, Scan::Keys) if level >= FeatureLevel::ATOMIC_SCAN => {
             table::by_id(ATOMIC_SCAN_ID).unwrap_or(spec)
         }
         _ => spec,

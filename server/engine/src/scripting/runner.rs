@@ -254,7 +254,7 @@ impl<'c, 'k> Runner<'c, 'k> {
                 Confinement::ClusterPort => entry.is_everywhere() && entry.is_write(),
                 // A tentative SCAN leaves all the same, since its cursor may come from a scan of all partitions.
                 Confinement::Final if entry.is_scan() => !lists_slot_of(own, scan_pattern(args)),
-                _ if entry.spec.lists_keys => {
+                _ if entry.spec.lists_keys() => {
                     let is_divided = |(ownership, pattern): (&Ownership, _)| {
                         !ownership.owns(pattern) || ownership.map.divides_tag(pattern)
                     };

@@ -37,7 +37,7 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
     let has = |flag| spec.flags.contains(flag);
     let of_data = spec.keys != KeySpec::None || spec.id != 0;
     let container = matches!(spec.handler, Handler::Container(_));
-    let whole_keyspace = matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_));
+    let whole_keyspace = matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(..));
     // SORT belongs to the categories of the types that it sorts, not to `@keyspace`.
     let of_types = spec.categories.contains(&"@list");
     let generic = spec.family == Family::Generic && of_data && !of_types;

@@ -5,7 +5,7 @@ use super::key_runs::KeyRun;
 use super::reading::Reading;
 use super::{blocking, key_runs, read_only_scripts, reading, table};
 use crate::exec::cost;
-use crate::{CommandSpec, Control, Handler};
+use crate::{CommandSpec, Control, Family, Fanout, Handler};
 use larder_base::feature_level::FeatureLevel;
 use larder_protocol::{Args, Flags};
 use std::sync::{LazyLock, OnceLock};
@@ -25,6 +25,10 @@ pub struct CommandEntry {
     depends_on_keys: bool,
     /// See [`CommandSpec::shares_lock`].
     pub shares_lock: bool,
+    /// Whether it uses only the keys that it names, in one step and without waiting.
+    is_plain: bool,
+    /// Whether it only reads or stores one string for each key: MGET and MSET.
+    pub is_string_fanout: bool,
     /// How it waits, if it is a blocking command.
     pub blocking: Option<&'static Blocking>,
     /// What it does to its keys.
@@ -63,10 +67,7 @@ impl CommandEntry {
     /// The position of the key if these arguments have exactly one, as most calls of DEL do; otherwise 0.
     #[inline]
     pub fn only_key(&self, args: Args<'_>) -> usize {
-        match self.spec.handler {
-            Handler::ReadFanout(..) | Handler::WriteFanout(..) if args.len() == 2 => 1,
-            _ => self.single_key,
-        }
+        if self.fans_out() && args.len() == 2 { 1 } else { self.single_key }
     }
 
     /// Whether its running time has to be estimated before it runs.
@@ -75,20 +76,38 @@ impl CommandEntry {
         self.depends_on_keys || args.len() > cost::ARGUMENTS_MANY
     }
 
+    /// Whether a pipeline may run it together with other commands, or at another time than they: it uses only the keys
+    /// that it names, does not wait, and is not a long read.
+    #[inline]
+    pub fn is_batchable(&self, args: Args<'_>) -> bool {
+        self.is_plain && (self.is_write() || !self.needs_estimate(args))
+    }
+
+    /// Whether it is [batchable](Self::is_batchable), and only reads.
+    #[inline]
+    pub fn is_plain_read(&self, args: Args<'_>) -> bool {
+        !self.is_write() && self.is_batchable(args)
+    }
+
+    /// Whether its keys may be in several partitions, each of which then runs a fragment of it.
+    #[inline]
+    pub fn fans_out(&self) -> bool {
+        matches!(self.spec.handler, Handler::ReadFanout(..) | Handler::WriteFanout(..))
+    }
+
     /// Whether it works on the partition of its keys.
     pub fn is_data(&self) -> bool {
-        use Handler::{Read, ReadFanout, Write, WriteFanout};
-        matches!(self.spec.handler, Read(_) | Write(_) | ReadFanout(..) | WriteFanout(..))
+        is_data(self.spec)
     }
 
     /// Whether this is SCAN, whose cursors go from partition to partition.
     pub fn is_scan(&self) -> bool {
-        matches!(self.spec.handler, Handler::Scan(_))
+        matches!(self.spec.handler, Handler::Scan(..))
     }
 
     /// Whether it works on every partition in the connection's scope.
     pub fn is_everywhere(&self) -> bool {
-        matches!(self.spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_))
+        matches!(self.spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(..))
     }
 
     /// The subcommands of a container; empty for other commands.
@@ -118,6 +137,24 @@ impl CommandEntry {
     /// Whether it may change data.
     pub fn is_write(&self) -> bool {
         matches!(self.spec.handler, Handler::Write(_) | Handler::WriteFanout(..) | Handler::WriteAll(..))
+    }
+}
+
+fn is_data(spec: &CommandSpec) -> bool {
+    use Handler::{Read, ReadFanout, Write, WriteFanout};
+    matches!(spec.handler, Read(_) | Write(_) | ReadFanout(..) | WriteFanout(..))
+}
+
+fn is_plain(spec: &'static CommandSpec) -> bool {
+    let has_other_keys = spec.runs_scripts || spec.reaches.is_some();
+    is_data(spec) && !has_other_keys && !spec.runs_in_steps && blocking::of(spec).is_none()
+}
+
+fn is_string_fanout(spec: &CommandSpec) -> bool {
+    match spec.handler {
+        Handler::ReadFanout(_, Fanout::PerKey) => spec.family == Family::String,
+        Handler::WriteFanout(_, Fanout::StoredPairs) => true,
+        _ => false,
     }
 }
 
@@ -188,6 +225,8 @@ impl Lookup {
             single_key: if matches!(spec.handler, Handler::Connection(_)) { 0 } else { spec.keys.single() },
             depends_on_keys: cost::depends_on_keys(spec),
             shares_lock: spec.shares_lock(),
+            is_plain: is_plain(spec),
+            is_string_fanout: is_string_fanout(spec),
             blocking: blocking::of(spec),
             key_runs: key_runs::runs(spec),
             forms,

@@ -99,15 +99,6 @@ pub struct CommandSpec {
     /// Whether it runs on all nodes, also from the cluster port, and is never retried: a partial or repeated run would
     /// be useless.
     pub once_everywhere: bool,
-    /// Whether it only stores strings at its keys, so that `executor::runner::local_fanout` may do that in its place.
-    pub stores_pairs: bool,
-    /// Whether it only lists keys by a pattern, so that `dispatch::router::keys_scan` may do that in slices where it
-    /// would take long.
-    pub lists_keys: bool,
-    /// Whether it is a scan of all nodes, also from the cluster port, with the cursors of CLUSTERSCAN.
-    pub scans_cluster: bool,
-    /// Whether it is a scan of the blessed keys, which SCAN executes.
-    pub scans_blessed: bool,
     /// Whether it reports the access time or frequency of a key, which only the leader knows.
     pub reports_accesses: bool,
     /// Whether its reply is one stored value, which may be longer than other replies
@@ -247,6 +238,16 @@ impl CommandSpec {
             && !self.reports_accesses
     }
 
+    /// Whether it is KEYS.
+    pub fn lists_keys(&self) -> bool {
+        matches!(self.handler, Handler::ReadAll(_, Fanout::ListedKeys))
+    }
+
+    /// Whether it is a scan of this kind.
+    pub fn scans(&self, scan: Scan) -> bool {
+        matches!(self.handler, Handler::Scan(_, own) if own == scan)
+    }
+
     /// Whether its handler checks permissions, since its arguments do not name all keys that it uses.
     #[inline]
     pub fn needs_user(&self) -> bool {
@@ -301,10 +302,6 @@ impl CommandSpec {
         is_discovery: false,
         beyond_maxclients: false,
         once_everywhere: false,
-        stores_pairs: false,
-        lists_keys: false,
-        scans_cluster: false,
-        scans_blessed: false,
         reports_accesses: false,
         returns_value: false,
         pads_to: None,
@@ -342,13 +339,24 @@ pub enum Handler {
     /// Changes every partition in the connection's scope; the replies are merged.
     WriteAll(DataFn, Fanout),
     /// A SCAN step within one partition, which the cursor names.
-    Scan(DataFn),
+    Scan(DataFn, Scan),
     /// Has subcommands; the first argument chooses one.
     Container(&'static [&'static CommandSpec]),
     /// Runs on the connection's node: session, settings, stats, cluster.
     Connection(&'static dyn ConnectionHandler),
     /// Part of the connection's control flow; the client executor runs it.
     Control(Control),
+}
+
+/// What a scan iterates over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scan {
+    /// The keys in the connection's scope (SCAN).
+    Keys,
+    /// The keys of all nodes, also from the cluster port (CLUSTERSCAN).
+    Cluster,
+    /// The blessed keys. It is executed as a SCAN with other arguments.
+    Blessed,
 }
 
 /// The commands that the client executor implements itself.
@@ -383,10 +391,16 @@ pub enum Fanout {
     PerKey,
     /// Integers, added (DEL, EXISTS, DBSIZE).
     Sum,
-    /// All answer OK (MSET, FLUSHALL).
+    /// All answer OK (FLUSHALL).
     AllOk,
-    /// Arrays, joined (KEYS).
+    /// Like `AllOk`, for a command that only stores a string at each key (MSET). The client executor may store the
+    /// pairs without its handler.
+    StoredPairs,
+    /// Arrays, joined (searches).
     Concat,
+    /// Like `Concat`, for a command that only lists keys by a pattern (KEYS). `dispatch::router::keys_scan` may list
+    /// them in slices, without its handler.
+    ListedKeys,
     /// One of the replies that are not null, picked at random, weighted by the size of their partitions (RANDOMKEY).
     Any,
 }

@@ -143,7 +143,7 @@ impl ClientExecutor {
                 let _scope = BroadcastScope::begin(node, self.runner.session.client.id);
                 self.runner.split(candidate, run, fanout, out).await
             }
-            Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_) => {
+            Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(..) => {
                 let mark = out.len();
                 self.runner.everywhere(candidate.entry, candidate.args, out).await?;
                 if is_flush(candidate.entry.spec) {

@@ -333,8 +333,7 @@ pub(super) fn is_tentative(state: &GateState<'_>, entry: &CommandEntry) -> bool 
 
 fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<Keys, Rejection> {
     let args = candidate.args;
-    let splits = matches!(candidate.entry.spec.handler, Handler::ReadFanout(..) | Handler::WriteFanout(..))
-        || candidate.entry.spec.keys == KeySpec::Migrate;
+    let splits = candidate.entry.fans_out() || candidate.entry.spec.keys == KeySpec::Migrate;
     if state.merged && candidate.entry.spec.keys != KeySpec::Migrate {
         let mut places = key_positions(candidate.entry.spec.keys, args).map(|at| state.map.place(&args[at]));
         let Some(first) = places.next() else { return Ok(Keys::None) };

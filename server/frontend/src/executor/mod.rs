@@ -48,10 +48,10 @@ use larder_engine::exec::cost;
 use larder_engine::node::session::Session;
 use larder_engine::scripting::propagation;
 use larder_engine::services::access;
+use larder_engine::spec::Prepares;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
-use larder_engine::spec::{Fanout, Prepares};
-use larder_engine::{Control, Family, Handler};
+use larder_engine::{Control, Handler};
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
 use outstanding::Outstanding;
 use parking_lot::Mutex;
@@ -434,10 +434,8 @@ impl ClientExecutor {
                 let writes = matches!(entry.spec.handler, Handler::Write(_) | Handler::WriteFanout(..));
                 self.keyed(&candidate, place, (*run, writes), rest, out)
             }
-            (handler, Keys::SeveralPartitions)
-                if (entry.spec.stores_pairs
-                    || matches!(handler, Handler::ReadFanout(_, Fanout::PerKey))
-                        && entry.spec.family == Family::String)
+            (_, Keys::SeveralPartitions)
+                if entry.is_string_fanout
                     && self.outstanding.pending.is_empty()
                     && self.runner.fan_out_locally(&candidate, out) =>
             {

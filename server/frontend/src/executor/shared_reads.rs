@@ -9,21 +9,11 @@ use bytes::BytesMut;
 use larder_dispatch::batch::EncodedBatch;
 use larder_dispatch::key_positions;
 use larder_dispatch::rejection::Rejection;
-use larder_engine::Handler;
 use larder_engine::exec::encoded_batch;
-use larder_engine::spec::lookup::CommandEntry;
-use larder_protocol::{Args, ReplyBuffer};
+use larder_protocol::ReplyBuffer;
 
 /// With more arguments, one of the keys is too likely to change during the round.
 const ARGUMENTS_MAX: usize = 1024;
-
-/// Whether a command only reads its keys, briefly and without waiting.
-fn is_plain_read(entry: &CommandEntry, args: Args<'_>) -> bool {
-    matches!(entry.spec.handler, Handler::Read(_) | Handler::ReadFanout(..))
-        && !(entry.spec.runs_scripts || entry.spec.runs_in_steps || entry.needs_estimate(args))
-        && entry.blocking.is_none()
-        && entry.spec.reaches.is_none()
-}
 
 /// Whether an admitted command is a plain read that divides by partition, and other nodes have to answer.
 pub(super) fn begins_shared_read(executor: &ClientExecutor, candidate: &Candidate<'_>) -> bool {
@@ -34,7 +24,7 @@ pub(super) fn begins_shared_read(executor: &ClientExecutor, candidate: &Candidat
     };
     candidate.keys == Keys::SeveralPartitions
         && !candidate.needs_several
-        && is_plain_read(entry, *args)
+        && entry.is_plain_read(*args)
         && runner.may_share_rounds()
         && !key_positions(entry.spec.keys, *args).filter_map(|at| args.get(at)).all(is_local)
 }
@@ -50,7 +40,7 @@ fn admit_following<'a>(
         let args = rest.batch.args(rest.input, rest.at);
         let entry = executor.lookup.find(args).ok().filter(|entry| entry.spec.arity.allows(args.len()))?;
         arguments += args.len();
-        if arguments > ARGUMENTS_MAX || !is_plain_read(entry, args) || executor.is_paused(entry, args) {
+        if arguments > ARGUMENTS_MAX || !entry.is_plain_read(args) || executor.is_paused(entry, args) {
             break;
         }
         let mut read =

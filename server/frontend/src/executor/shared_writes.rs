@@ -17,8 +17,8 @@ use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_dispatch::coordinator::shared::is_push;
 use larder_dispatch::{Dispatcher, key_positions};
+use larder_engine::Control;
 use larder_engine::spec::lookup::CommandEntry;
-use larder_engine::{Control, Handler};
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, ReplyBuffer, slot_of};
 use larder_replication::partition::Replies;
@@ -83,19 +83,12 @@ enum Span {
 impl Span {
     /// `None` for a command that may wait, a long read, or one whose values flow between partitions.
     fn of(map: &KeyMap, entry: &CommandEntry, args: Args<'_>) -> Option<Self> {
-        let spec = entry.spec;
-        let divides = match spec.handler {
-            Handler::Read(_) | Handler::Write(_) => false,
-            Handler::ReadFanout(..) | Handler::WriteFanout(..) => true,
-            _ => return None,
-        };
-        let is_special = spec.runs_scripts || spec.runs_in_steps || entry.blocking.is_some() || spec.reaches.is_some();
-        if is_special || !entry.is_write() && entry.needs_estimate(args) {
+        if !entry.is_batchable(args) {
             return None;
         }
-        let keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
+        let keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
         let span = keys.map(|key| Self::One(map.partition_of(key))).fold(Self::Empty, Self::join);
-        (span != Self::Empty && (divides || span != Self::Several)).then_some(span)
+        (span != Self::Empty && (entry.fans_out() || span != Self::Several)).then_some(span)
     }
 
     fn join(self, other: Self) -> Self {

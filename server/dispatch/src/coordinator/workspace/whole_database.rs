@@ -19,6 +19,7 @@ use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::scripting::runner::NON_LOCAL;
+use larder_engine::spec::Scan;
 use larder_engine::spec::{Databases, table};
 use larder_engine::{Family, Fanout, Handler};
 use larder_protocol::ReplyBuffer;
@@ -70,7 +71,7 @@ impl Run<'_> {
     pub(super) async fn call_everywhere(&mut self, call: Call<'_>) -> Result<Bytes, Stop> {
         let is_write = matches!(call.spec.handler, Handler::WriteAll(..));
         let is_search = call.spec.family == Family::Search;
-        if (is_write || is_search || call.spec.scans_cluster) && self.setup.is_node_wide {
+        if (is_write || is_search || call.spec.scans(Scan::Cluster)) && self.setup.is_node_wide {
             return Ok(error(NON_LOCAL));
         }
         if !self.setup.is_exclusive {
@@ -93,8 +94,8 @@ impl Run<'_> {
         }
         match call.spec.handler {
             Handler::ReadAll(_, fanout) => self.read_all(call, fanout).await,
-            _ if call.spec.scans_cluster => self.scan_cluster(call).await,
-            _ if call.spec.scans_blessed => {
+            Handler::Scan(_, Scan::Cluster) => self.scan_cluster(call).await,
+            Handler::Scan(_, Scan::Blessed) => {
                 self.scan(Call { spec: &ATOMIC_SCAN, args: BlessedScan::of(call.args).args(), ..call }).await
             }
             _ => self.scan(call).await,

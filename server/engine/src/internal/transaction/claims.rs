@@ -125,7 +125,7 @@ fn any_misrouted(own: &Ownership, batch: &[u8]) -> bool {
 
 /// Whether a command works on a whole database.
 pub fn is_everywhere(spec: &CommandSpec) -> bool {
-    matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_))
+    matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(..))
 }
 
 /// Whether a command may touch what a transaction other than `own` has locked.
@@ -188,7 +188,9 @@ impl Access {
                 }
                 _ if planted(Bug::ChangesPassLocks) && command.spec.id == LIST_CHANGES_ID => Self::Other,
                 _ if planted(Bug::SearchPassesLocks) && command.spec.id == SEARCH_STEP_ID => Self::Other,
-                Handler::ReadAll(..) | Handler::Scan(_) if command.options.scope == larder_keyspace::Scope::OwnOnly => {
+                Handler::ReadAll(..) | Handler::Scan(..)
+                    if command.options.scope == larder_keyspace::Scope::OwnOnly =>
+                {
                     Self::Lists
                 }
                 _ => Self::Other,

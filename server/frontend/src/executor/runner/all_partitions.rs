@@ -20,6 +20,7 @@ use larder_dispatch::rejection::Rejection;
 use larder_dispatch::scan_step::{parse_step, scan_count, scan_step};
 use larder_engine::client::PortKind;
 use larder_engine::spec::DataFn;
+use larder_engine::spec::Scan;
 use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::{Family, Fanout, Handler};
@@ -155,11 +156,9 @@ impl Runner {
                 }
                 self.dispatcher.router.merge(fanout, entry.is_write(), fragments, results, out).await
             }
-            Handler::Scan(_) if entry.spec.scans_cluster => self.scan_cluster(entry, args, out).await,
-            Handler::Scan(_) if entry.spec.scans_blessed => {
-                self.scan(entry, None, BlessedScan::of(args).args(), out).await
-            }
-            Handler::Scan(_) => self.scan(entry, None, args, out).await,
+            Handler::Scan(_, Scan::Cluster) => self.scan_cluster(entry, args, out).await,
+            Handler::Scan(_, Scan::Blessed) => self.scan(entry, None, BlessedScan::of(args).args(), out).await,
+            Handler::Scan(_, Scan::Keys) => self.scan(entry, None, args, out).await,
             _ => Err(Rejection::BadKeys),
         }
     }
@@ -364,5 +363,5 @@ fn write_page(cursor: u64, count: usize, keys: &[u8], out: &mut ReplyBuffer) {
 
 /// The port whose routing rules apply to a command.
 pub fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
-    if entry.spec.once_everywhere || entry.spec.scans_cluster { PortKind::Client } else { port }
+    if entry.spec.once_everywhere || entry.spec.scans(Scan::Cluster) { PortKind::Client } else { port }
 }

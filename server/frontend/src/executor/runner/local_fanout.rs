@@ -75,7 +75,7 @@ impl Runner {
     #[inline(never)]
     pub fn fan_out_locally(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> bool {
         let (entry, args, mark) = (candidate.entry, candidate.args, out.len());
-        let (writes, step) = if entry.spec.stores_pairs { (true, 2) } else { (false, 1) };
+        let (writes, step) = if entry.is_write() { (true, 2) } else { (false, 1) };
         if !(args.len() - 1).is_multiple_of(step) || args.len() > 1 + KEYS_MAX {
             return false;
         }

@@ -11,8 +11,8 @@ use larder_engine::exec::cost::{self, Cost};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::number;
 use larder_engine::services::transactional;
-use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::spec::{Prepares, Scan};
 use larder_engine::{CommandSpec, Family};
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Place};
@@ -35,7 +35,7 @@ impl Queued {
 
     /// The command that stands for it in the sub-batch.
     pub(super) fn spec(&self, port: PortKind) -> &'static CommandSpec {
-        if self.entry.is_scan() && !self.entry.spec.scans_cluster && !self.entry.spec.scans_blessed {
+        if self.entry.spec.scans(Scan::Keys) {
             return &ATOMIC_SCAN;
         }
         transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)
