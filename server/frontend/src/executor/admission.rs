@@ -19,7 +19,7 @@ use super::gates::{self, Candidate, GateState, Keys, check};
 use super::runner::redirects;
 use super::transaction::queue::Transaction;
 use super::transaction::selected_after;
-use super::{ClientExecutor, Next, Prerequisite, runs_inside_multi};
+use super::{ClientExecutor, Next, Prerequisite};
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_config::PipelineOrder;
@@ -145,7 +145,7 @@ impl ClientExecutor {
     /// Counts and answers a command that was not admitted.
     #[cold]
     pub(super) fn reject(&mut self, entry: &CommandEntry, rejection: Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
-        self.runner.meter.reject(entry);
+        self.runner.recorder.reject(entry);
         if rejection == Rejection::TooManyClients {
             self.runner.dispatcher.node.stats().connections_rejected.add(1);
             self.closing = true;
@@ -229,7 +229,7 @@ impl ClientExecutor {
     #[inline]
     pub(super) fn is_paused(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
         let pause = &self.runner.dispatcher.node.clients().pause;
-        let is_queued = || self.transaction.is_some() && !runs_inside_multi(entry);
+        let is_queued = || self.transaction.is_some() && !entry.spec.runs_in_multi;
         let is_exempt = || entry.spec.passes_pause || self.runner.session.port == PortKind::Sentinel;
         pause.is_set() && !is_exempt() && !is_queued() && pause.holds(self.writes(entry, args))
     }
@@ -341,53 +341,27 @@ impl ClientExecutor {
             },
             _ => return false,
         };
-        if pending.shared_until.is_some() {
+        if pending.batched_until.is_some() {
             return true;
         }
         // A tentative script may turn out to use any key.
         let may_share_keys = pending.has_tentative_script
             || entry.spec.runs_scripts && self.runner.confinement == Confinement::Tentative;
-        let follows_reads = match self.pipeline_order() {
+        let follows_reads = match self.runner.pipeline_order() {
             _ if may_share_keys
                 && (self.runner.session.port == PortKind::Client || !self.runner.cached.map.is_settled()) =>
             {
                 true
             }
             PipelineOrder::Strict => true,
-            _ if self.follows_writes(entry) => false,
+            _ if self.runner.follows_writes(entry) => false,
             PipelineOrder::Queues | PipelineOrder::PerKey => return false,
         };
         pending.sub_batches.iter().any(|other| other.partition != place.partition && (follows_reads || other.writes))
-    }
-
-    fn pipeline_order(&self) -> PipelineOrder {
-        self.runner.session.pipeline_order.unwrap_or(self.runner.cached.pipeline_order)
-    }
-
-    /// Whether a command must take effect after the connection's earlier writes to other keys.
-    #[inline]
-    pub(super) fn follows_writes(&self, entry: &CommandEntry) -> bool {
-        match self.pipeline_order() {
-            PipelineOrder::Strict => true,
-            PipelineOrder::Queues if planted(Bug::PushOvertakes) => false,
-            // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
-            PipelineOrder::Queues => can_announce(entry) && self.runner.session.port == PortKind::Client,
-            PipelineOrder::PerKey => false,
-        }
     }
 }
 
 /// Whether a command is the beginning of an HTTP request, or its `Host` header.
 fn is_http(args: Args<'_>) -> bool {
     args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
-}
-
-/// Whether other clients may learn from a command that the writes before it were made, as from a push to a queue.
-#[inline]
-fn can_announce(entry: &CommandEntry) -> bool {
-    match entry.spec.family {
-        Family::List | Family::Stream | Family::Set | Family::SortedSet | Family::Geo => entry.is_write(),
-        Family::Scripting | Family::Transactions => true,
-        _ => false,
-    }
 }

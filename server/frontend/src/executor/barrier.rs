@@ -1,7 +1,11 @@
 //! Commands that join no sub-batch: those on the connection, and barrier commands, which run only after all earlier
 //! commands of the batch are answered.
 
-use super::gates::{Candidate, Keys};
+use super::batcher::delivery;
+use super::gates::{self, Candidate, Keys};
+use super::keyed::Cursor;
+use super::recorder::{Completion, Took};
+use super::route::Barrier;
 use super::runner::distributed::Occasion;
 use super::{ClientExecutor, Next};
 use larder_base::ids::PartitionId;
@@ -32,7 +36,7 @@ const UNTIMED: [Control; 6] =
 
 impl ClientExecutor {
     /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
-    pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
+    pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, barrier: Barrier, out: &mut ReplyBuffer) {
         let routed_by = Arc::clone(&self.runner.cached.map);
         self.flush(out).await;
         if self.follows_failed_write(candidate.entry, candidate.args) {
@@ -51,42 +55,14 @@ impl ClientExecutor {
             self.runner.read_clocks();
         }
         let mark = out.len();
-        let (entry, args) = (candidate.entry, candidate.args);
-        let is_connection = matches!(entry.spec.handler, Handler::Connection(_));
-        let is_timed = !is_connection && !UNTIMED.into_iter().any(|it| entry.controls(it));
-        let begun = self.runner.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
-        let result = self.execute_barrier(&candidate, out).await;
-        let expense = self.runner.expense.take();
-        match self.parked {
-            Some(_) => self.log_when_unparked(begun, entry, args),
-            None => self.runner.log_remote_command(begun.filter(|_| expense.is_none()), entry, args, out.len() - mark),
-        }
-        expense.into_iter().for_each(|expense| self.runner.log_expensive(entry, args, *expense));
-        let is_refused = || result.is_err() || is_busy_reply(&out.as_slice()[mark..]);
-        if self.runner.logging.monitored
-            && !is_connection
-            && (matches!(entry.spec.handler, Handler::Control(_)) || !is_refused())
-        {
-            self.runner.show(entry, args);
-        }
-        let calls = std::mem::take(&mut self.runner.script_calls);
-        if !calls.is_empty() {
-            self.runner.show_all(calls);
-        }
+        let is_done = self.run_barrier(&candidate, barrier, out).await;
         drop(in_flight);
         if std::mem::take(&mut self.runner.session.paused_in_exec) {
             // The reply is written, and the pause is in force regardless of the outcome of other clients' writes.
             cluster_pause::drain(&*self.runner.dispatcher.node, self.runner.session.port).await;
         }
         // EXEC applies CLIENT REPLY to its own reply, since that may be one of its commands.
-        let tidied = result.is_ok() && candidate.entry.controls(Control::Exec);
-        match result {
-            Ok(()) => self.runner.meter.answered(candidate.entry.index, &out.as_slice()[mark..]),
-            Err(rejection) => {
-                out.truncate(mark);
-                self.runner.fail(candidate.entry, &rejection, candidate.args, out);
-            }
-        }
+        let tidied = is_done && candidate.entry.controls(Control::Exec);
         self.has_failed_write |= writer.is_some() && is_outage_reply(&out.as_slice()[mark..]);
         if self.parked.is_none() {
             self.end_command(if tidied { out.len() } else { mark }, out);
@@ -97,90 +73,140 @@ impl ClientExecutor {
         self.resume();
     }
 
-    pub(super) async fn execute_barrier(
-        &mut self,
-        candidate: &Candidate<'_>,
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        if candidate.entry.spec.runs_in_steps {
-            return self.run_in_steps(candidate, out).await;
-        }
-        if candidate.entry.blocking.is_some_and(|blocking| super::waits(blocking, candidate.args))
-            && let Keys::OnePartition(place) = candidate.keys
-        {
-            // Not in the wait itself: a parked future is not polled while earlier replies are written, and would keep
-            // the mode locked.
-            if candidate.spans && candidate.needs_several {
-                self.runner.meter.stop();
-                self.runner.dispatcher.coordinator.choose_single_partition().await;
+    /// Runs and completes a barrier command. Returns false if it was answered with a rejection.
+    async fn run_barrier(&mut self, candidate: &Candidate<'_>, barrier: Barrier, out: &mut ReplyBuffer) -> bool {
+        let (entry, args, mark) = (candidate.entry, candidate.args, out.len());
+        let is_timed = !UNTIMED.into_iter().any(|control| entry.controls(control));
+        let begun = if is_timed { self.runner.recorder.start_timer(true) } else { None };
+        let result = match barrier {
+            Barrier::Connection => {
+                if let Next::Reply(reply) = self.connection(entry, args, out) {
+                    self.finish(Flow::Wait(reply), out).await;
+                    self.answered_late(mark, out);
+                }
+                return true;
             }
-            return self.begin_wait(candidate, place, out);
-        }
-        if candidate.spans && candidate.entry.is_data() {
-            return self
-                .runner
-                .transact(
-                    candidate.entry,
-                    candidate.args,
-                    if candidate.needs_several { Occasion::SeveralSlots } else { Occasion::Fragments },
-                    out,
-                )
-                .await;
-        }
-        match candidate.entry.spec.handler {
-            Handler::Connection(_) => {
-                let begun = self.runner.dispatcher.stats.timing.begin(!candidate.entry.has(Flags::FAST));
-                let flow = self.call_connection(candidate.entry.spec, candidate.args, out);
-                self.runner.show(candidate.entry, candidate.args);
-                self.runner.log_command(begun, candidate.entry, candidate.args, 0);
-                self.finish(flow, out).await;
-                Ok(())
+            Barrier::Steps => self.run_in_steps(candidate, out).await,
+            Barrier::Blocking(place) => {
+                // Not in the wait itself: a parked future is not polled while earlier replies are written, and would
+                // keep the mode locked.
+                if candidate.spans && candidate.needs_several {
+                    self.runner.recorder.stop();
+                    self.runner.dispatcher.coordinator.choose_single_partition().await;
+                }
+                self.begin_wait(candidate, place, out)
             }
-            Handler::ReadFanout(run, fanout) | Handler::WriteFanout(run, fanout)
-                if candidate.keys == Keys::SeveralPartitions =>
-            {
-                let node = &self.runner.dispatcher.node;
-                let _scope = BroadcastScope::begin(node, self.runner.session.client.id);
+            Barrier::Fanout(run, fanout) => {
+                let _scope = BroadcastScope::begin(&self.runner.dispatcher.node, self.runner.session.client.id);
                 self.runner.split(candidate, run, fanout, out).await
             }
-            Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(..) => {
-                let mark = out.len();
-                self.runner.everywhere(candidate.entry, candidate.args, out).await?;
-                if is_flush(candidate.entry.spec) {
-                    self.runner.drop_flushed_indexes(candidate.entry, mark, out).await;
-                }
-                if is_flushall(candidate.entry.spec) {
-                    self.runner.persist_flush().await;
-                }
-                Ok(())
+            Barrier::Distributed(occasion) => self.runner.transact(entry, args, occasion, out).await,
+            Barrier::Everywhere => self.everywhere(entry, args, out).await,
+            Barrier::Control(control) => self.control(control, candidate, out).await,
+            Barrier::WithoutKeys => Err(Rejection::BadKeys),
+        };
+        if let Err(rejection) = &result {
+            out.truncate(mark);
+            rejection.write(args, out);
+        }
+        let took = match self.runner.expense.take() {
+            Some(expense) => Took::Distributed(expense),
+            None => {
+                let place = if self.parked.is_some() { Took::BeforeWait } else { Took::Elsewhere };
+                self.runner.recorder.elapsed_us(begun, entry).map_or(Took::Little, place)
             }
-            Handler::Control(control) => self.control(control, candidate, out).await,
-            // No key was found among the arguments.
-            Handler::Read(_) | Handler::Write(_) | Handler::ReadFanout(..) | Handler::WriteFanout(..) => {
-                Err(Rejection::BadKeys)
+        };
+        let (reply, calls) = (&out.as_slice()[mark..], &std::mem::take(&mut self.runner.script_calls));
+        let is_shown = matches!(entry.spec.handler, Handler::Control(_)) || result.is_ok() && !is_busy_reply(reply);
+        self.runner.complete(Completion { is_shown, calls, ..Completion::new(entry, args, reply, took) });
+        result.is_ok()
+    }
+
+    async fn everywhere(
+        &mut self,
+        entry: &'static CommandEntry,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let mark = out.len();
+        self.runner.everywhere(entry, args, out).await?;
+        if is_flush(entry.spec) {
+            self.runner.drop_flushed_indexes(entry, mark, out).await;
+        }
+        if is_flushall(entry.spec) {
+            self.runner.persist_flush().await;
+        }
+        Ok(())
+    }
+
+    /// Answers a read, and those before position `until` that the batcher has joined to it. If they cannot be read
+    /// together, each is a barrier.
+    pub(super) async fn read_together<'a>(
+        &mut self,
+        first: Candidate<'a>,
+        until: usize,
+        rest: &mut Cursor<'a>,
+        out: &mut ReplyBuffer,
+    ) {
+        let mut reads = vec![first];
+        let refused = self.admit_reads(&mut reads, until, rest);
+        let is_alone = reads.len() == 1;
+        if !is_alone {
+            self.flush(out).await;
+            if delivery::read_together(&mut self.runner, &reads, out).await {
+                reads.clear();
+                self.resume();
             }
-            Handler::Container(_) => Err(Rejection::Arity(candidate.entry.name)),
+        }
+        for read in reads {
+            // The key map may have changed since it was admitted.
+            let barrier = if is_alone { Barrier::of(&read) } else { Barrier::Distributed(Occasion::Fragments) };
+            self.barrier(read, barrier, out).await;
+        }
+        if let Some((read, rejection)) = refused {
+            self.reject(read.entry, rejection, read.args, out);
         }
     }
 
-    /// Runs a connection command.
-    pub(super) fn connection<'a>(&mut self, entry: &CommandEntry, args: Args<'a>, out: &mut ReplyBuffer) -> Next<'a> {
-        let mark = out.len();
-        let begun = self.runner.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
-        let flow = self.call_connection(entry.spec, args, out);
-        self.runner.show(entry, args);
-        self.runner.log_command(begun, entry, args, out.len() - mark);
-        match flow {
-            Flow::Done => {
-                self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
-                Next::Done
+    /// Admits the plain reads before position `until`. It stops at one that is refused, and returns that.
+    fn admit_reads<'a>(
+        &mut self,
+        reads: &mut Vec<Candidate<'a>>,
+        until: usize,
+        rest: &mut Cursor<'a>,
+    ) -> Option<(Candidate<'a>, Rejection)> {
+        while rest.at < until {
+            let args = rest.batch.args(rest.input, rest.at);
+            let entry = self.lookup.find(args).ok().filter(|entry| !self.is_paused(entry, args))?;
+            let mut read = Candidate::new(entry, args);
+            let admitted = gates::admit(&self.gate_state(), &mut read);
+            if admitted.is_ok() && (read.needs_several || read.keys == Keys::None) {
+                break;
             }
-            Flow::Wait(reply) => Next::Reply(reply),
-            Flow::Close => {
-                self.closing = true;
-                Next::Done
+            rest.at += 1;
+            if let Err(rejection) = admitted {
+                return Some((read, rejection));
             }
+            self.note(entry);
+            self.runner.recorder.begin(entry);
+            reads.push(read);
         }
+        None
+    }
+
+    /// Runs a connection command.
+    #[inline(never)]
+    pub(super) fn connection<'a>(&mut self, entry: &CommandEntry, args: Args<'a>, out: &mut ReplyBuffer) -> Next<'a> {
+        let (mark, begun) = (out.len(), self.runner.recorder.start_timer(!entry.has(Flags::FAST)));
+        let flow = self.call_connection(entry.spec, args, out);
+        let took = Took::here(self.runner.recorder.elapsed_us(begun, entry));
+        self.runner.complete(Completion::new(entry, args, &out.as_slice()[mark..], took));
+        match flow {
+            Flow::Done => {}
+            Flow::Wait(reply) => return Next::Reply(reply),
+            Flow::Close => self.closing = true,
+        }
+        Next::Done
     }
 
     pub(super) fn call_connection(
@@ -191,7 +217,7 @@ impl ClientExecutor {
     ) -> Flow {
         let mark = out.len();
         // INFO and SAVE see what the commands before them in the batch have done.
-        self.runner.meter.publish();
+        self.runner.recorder.publish();
         let mut context = ConnectionContext { session: &mut self.runner.session, node: &self.runner.dispatcher.node };
         let result = OnConnection::run(spec, &mut context, args, out);
         if std::mem::take(&mut self.runner.session.reset) {
@@ -208,7 +234,7 @@ impl ClientExecutor {
         match flow {
             Flow::Done => {}
             Flow::Wait(reply) => {
-                self.runner.meter.stop();
+                self.runner.recorder.stop();
                 out.raw(&reply.await);
                 if self.runner.session.tracked.is_some() {
                     // CLIENT TRACKING may have been refused only now.
@@ -227,7 +253,7 @@ impl ClientExecutor {
     ) -> Result<(), Rejection> {
         let (spec, args) = (candidate.entry.spec, candidate.args);
         let sender = Sender { options: self.runner.options(), client: self.runner.client_id };
-        self.runner.meter.stop();
+        self.runner.recorder.stop();
         let done = if candidate.entry.is_data() {
             let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::BadKeys) };
             match Lookup::parse(spec, args, self.runner.dispatcher.node.level()) {

@@ -5,22 +5,19 @@ use super::gates::Candidate;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::Delivery;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::waits::{Wait, WaitResult};
-use larder_engine::bus::request::Reason;
 use larder_engine::client::{Client, Unblock};
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
-use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_protocol::{Args, ReplyBuffer, Slot};
 use larder_replication::partition::BlockedCommand;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 /// The event that a parked connection waits for.
 ///
@@ -96,20 +93,12 @@ impl ClientExecutor {
         match (&mut wait).now_or_never() {
             Some(waited) => self.end_wait(waited, slot, out),
             None => {
-                self.runner.meter.stop();
+                self.runner.recorder.stop();
                 let mark = BlockedGuard::new(&self.runner.session.client);
                 self.parked = Some(Parked::Command { wait: Mutex::new(wait), slot, mark });
                 Ok(())
             }
         }
-    }
-
-    /// Arranges for the parked command to enter the slow log when it ends, if its first attempt was slow. Blocked time
-    /// does not count.
-    pub(super) fn log_when_unparked(&mut self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>) {
-        let timing = &self.runner.dispatcher.stats.timing;
-        let us = begun.and_then(|begun| timing.end(begun, entry.has(Flags::FAST))).filter(|us| timing.is_slow(*us));
-        self.parked_slow = us.map(|us| Box::new((Commands::one(args.iter()), us)));
     }
 
     /// Waits for the parked command and appends its reply, or waits until CLIENT PAUSE is over. If this is dropped
@@ -134,9 +123,6 @@ impl ClientExecutor {
         let mark = out.len();
         if let Err(rejection) = self.end_wait(waited, slot, out) {
             rejection.write(Args::new(&[], &[]), out);
-        }
-        if let (Some(slow), Some(entry)) = (self.parked_slow.take(), self.last) {
-            self.runner.remember_for(Reason::Slow, entry, slow.0.get(0), slow.1);
         }
         self.answered_late(mark, out);
         self.end_command(mark, out);

@@ -9,6 +9,7 @@
 
 use super::ClientExecutor;
 use super::pending::{ReplyPart, ReplyPlaceholder};
+use super::runner::Runner;
 use super::runner::reply_window::{Round, release_spare};
 use larder_dispatch::batch::{Delivery, RoutedBatch};
 use larder_engine::client::reply_credit::EarlyReplies;
@@ -45,7 +46,8 @@ pub(super) async fn answer(
         // The replies that were sent are freed before the wait.
         delivered[sub_batch] = Delivery::Dirty;
         delivered[sub_batch] = read_on(executor, routed, &rest).await;
-        executor.log_delivered(sub_batch, routed, &delivered[sub_batch], &rest);
+        let Runner { recorder, session, .. } = &mut executor.runner;
+        recorder.complete_sub_batch(&session.client, (sub_batch, &routed.batch), &delivered[sub_batch], &rest);
         placeholders = rest;
     }
     executor.answer_delivered(placeholders, delivered, out).await;

@@ -4,7 +4,6 @@
 //! The order is that of Redis's `processCommand`: unknown command, arity, MULTI, authentication, permissions, slots,
 //! memory, the cluster's state. [`admission`](super::admission) has the steps before and after the gates.
 
-use super::runs_inside_multi;
 use super::transaction::queue::Transaction;
 use larder_base::feature_level::FeatureLevel;
 use larder_dispatch::rejection::Rejection;
@@ -37,6 +36,13 @@ pub(super) struct Candidate<'a> {
     pub spans: bool,
     /// Whether memory is full, so that its script may not store more.
     pub is_full: bool,
+}
+
+impl<'a> Candidate<'a> {
+    #[inline]
+    pub fn new(entry: &'static CommandEntry, args: Args<'a>) -> Self {
+        Self { entry, args, key: None, keys: Keys::None, needs_several: false, spans: false, is_full: false }
+    }
 }
 
 /// Where the keys of a command are.
@@ -408,7 +414,7 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
     }
     // As in Redis, this holds for any queued command: a transaction could take all memory before any of it was
     // executed.
-    if state.transaction.is_some() && !runs_inside_multi(candidate.entry) && !dispatcher.memory.admit_queued() {
+    if state.transaction.is_some() && !candidate.entry.spec.runs_in_multi && !dispatcher.memory.admit_queued() {
         return Err(Rejection::OutOfMemory);
     }
     if candidate.entry.spec.runs_scripts

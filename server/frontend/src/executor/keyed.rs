@@ -3,9 +3,9 @@
 use super::gates::{self, Candidate};
 use super::pending::ReplyPart;
 use super::prefetch::PrefetchedCommand;
+use super::recorder::{Completion, Took};
 use super::runner::reply_window::Round;
 use super::{ClientExecutor, Next, Prerequisite};
-use bytes::Bytes;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::limits;
 use larder_dispatch::local_check::{ClientCommand, check_local};
@@ -45,8 +45,6 @@ enum HoldEnd {
     Answered,
     /// The command in turn is a later one, which needs a lock hold of its own.
     Continues,
-    /// The command is answered, but not yet shown to MONITOR; with the commands that its script called.
-    Monitored(Vec<Bytes>),
     /// The command in turn has not run.
     NotRun(PartitionId),
 }
@@ -117,30 +115,29 @@ impl ClientExecutor {
             let partition = match self.lock_and_run(&mut command, options, rest, out) {
                 HoldEnd::Continues => continue,
                 HoldEnd::Answered => break,
-                HoldEnd::Monitored(calls) => {
-                    self.runner.show(entry, command.data.args);
-                    self.runner.show_all(calls);
-                    break;
-                }
                 HoldEnd::NotRun(partition) => partition,
             };
             out.allow_sharing(false);
             let (place, args) = (command.place, command.data.args);
             if self.lacks_script(entry, args, rest.at - 1) {
-                self.runner.meter.take_back();
+                self.runner.recorder.take_back();
                 return Next::Retry(Prerequisite::Script);
             }
             let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
             self.outstanding.pending.push(Some(partition), (place.slot, entry, args), options, out, part);
-            if self.runner.logging.monitored {
-                self.runner.show_later(entry, args, &self.outstanding.pending);
-            }
+            self.runner.recorder.defer(
+                &self.runner.session,
+                entry,
+                args,
+                self.outstanding.pending.placeholders.len() - 1,
+            );
             if !self.take_repeated(&mut command, rest, out) {
                 break;
             }
-            self.runner.meter.begin(entry);
+            self.runner.recorder.begin(entry);
         }
         out.allow_sharing(false);
+        self.runner.recorder.show();
         Next::Done
     }
 
@@ -227,17 +224,22 @@ impl ClientExecutor {
                 }
                 break;
             }
-            self.runner.log_timed_command(execution.slow_us, entry, args, out.total_len() - total);
+            let done = Completion {
+                reply_bytes: out.total_len() - total,
+                outcome: execution.outcome,
+                calls: calls.as_deref().unwrap_or_default(),
+                ..Completion::new(entry, args, &out.as_slice()[mark..], Took::here(execution.slow_us))
+            };
+            self.runner.recorder.complete(&self.runner.session, done);
             self.runner.cached.now.pass(args.len());
-            self.runner.meter.add_reply(entry.index, execution.outcome, &out.as_slice()[mark..]);
             arguments_left = arguments_left.saturating_sub(args.len());
             if !entry.has(Flags::FAST) || !self.stays_in(id, rest) {
                 drop(guard);
                 self.spent += cost + execution.outcome.spent;
                 if self.spent > OFFLOAD_COST || !self.take_repeated(command, rest, out) {
-                    return Some(self.answered(calls));
+                    return Some(HoldEnd::Answered);
                 }
-                self.runner.meter.begin(entry);
+                self.runner.recorder.begin(entry);
                 return Some(HoldEnd::Continues);
             }
             // The memory that it took counts when the next command is admitted. Releasing the lock publishes it, too.
@@ -245,9 +247,9 @@ impl ClientExecutor {
                 Mode::publish_memory(&mut guard);
             }
             if !self.take_repeated(command, rest, out) {
-                return Some(self.answered(calls));
+                return Some(HoldEnd::Answered);
             }
-            self.runner.meter.begin(entry);
+            self.runner.recorder.begin(entry);
             if command.data.args.len() > arguments_left {
                 return Some(HoldEnd::Continues);
             }
@@ -263,19 +265,14 @@ impl ClientExecutor {
         next.is_some_and(|(place, _)| place.partition == id)
     }
 
-    #[inline]
-    fn answered(&self, calls: Option<Vec<Bytes>>) -> HoldEnd {
-        if self.runner.logging.monitored { HoldEnd::Monitored(calls.unwrap_or_default()) } else { HoldEnd::Answered }
-    }
-
     /// Whether a command needs no flush before it, whatever its partition.
     #[inline]
     fn may_pass_pending(&self, entry: &CommandEntry) -> bool {
         let (pending, limit) = (&self.outstanding.pending, self.runner.window.commands());
         pending.placeholders.len() < limit
             && !(pending.has_tentative_script || entry.spec.runs_scripts)
-            && pending.shared_until.is_none()
-            && !self.follows_writes(entry)
+            && pending.batched_until.is_none()
+            && !self.runner.follows_writes(entry)
     }
 
     /// Replaces `command` by the next one of the batch, if that has the same name. It has to need nothing of what
@@ -294,7 +291,7 @@ impl ClientExecutor {
         }
         let args = rest.batch.args(rest.input, rest.at);
         let may_follow = entry.blocking.is_none()
-            && !self.runner.logging.each
+            && !self.runner.recorder.inspects_each()
             && self.runner.session.tracked.is_none()
             && self.runner.session.reply_mode.is_on()
             && !self.runner.session.asking

@@ -2,10 +2,9 @@
 //! the batch that are not answered yet, and is owned by the connection's task.
 //!
 //! ```text
-//!  batch -> for each command: admission -------> - keyed: run under the partition's lock, reply at once
-//!                                                - keyed: join the sub-batch of its partition
-//!                                                - connection: its handler
-//!                                                - several partitions, EXEC, WATCH: sub-batches first
+//!  batch -> for each command: admission -> route: - run now, and reply at once
+//!                                                 - join the sub-batch of its partition, or that of the batcher
+//!                                                 - barrier: the sub-batches first
 //!           at the end: sub-batches -> dispatch: run here, propose, or forward; retry where refused
 //!                                   -> replies spliced into their places
 //! ```
@@ -16,48 +15,45 @@
 
 mod admission;
 mod barrier;
+mod batcher;
 mod blocking;
 mod cut_reads;
 mod gates;
 mod keyed;
-mod meter;
 mod outstanding;
 mod pending;
-mod pieces;
 mod prefetch;
+mod recorder;
+mod route;
 mod runner;
 mod sampling;
-mod shared_reads;
-mod shared_writes;
 mod transaction;
 mod wait;
 mod watching;
 
+use batcher::{Batching, Pipeline, PipelineBatcher};
 use blocking::Parked;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use gates::{Candidate, Keys};
+use gates::Candidate;
 use keyed::Cursor;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_commands::scripting::eval::unknown_digest;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::arguments::Commands;
 use larder_engine::client::reply_credit::{Credit, Priority};
 use larder_engine::exec::cost;
 use larder_engine::node::session::Session;
 use larder_engine::scripting::propagation;
 use larder_engine::services::access;
-use larder_engine::spec::Prepares;
-use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
-use larder_engine::{Control, Handler};
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
 use outstanding::Outstanding;
 use parking_lot::Mutex;
 use prefetch::Prefetcher;
+use recorder::{Completion, Took};
+use route::{Barrier, Route, Situation};
 use runner::Runner;
-use runner::observed::Logging;
 use sampling::Sampler;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,8 +69,7 @@ pub struct ClientExecutor {
     watches: ConnectionWatches,
     /// A blocking command that waits, or the end of CLIENT PAUSE.
     parked: Option<Parked>,
-    /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
-    parked_slow: Option<Box<(Commands, u64)>>,
+    batcher: PipelineBatcher,
     prefetcher: Prefetcher,
     sampler: Sampler,
     retry: RetryState,
@@ -107,7 +102,9 @@ enum Next<'a> {
     /// With the next command.
     Done,
     /// With this command, once everything before it is answered.
-    Barrier(Candidate<'a>),
+    Barrier(Candidate<'a>, Barrier),
+    /// With this read and those behind it, before this position, once everything before them is answered.
+    BatchedReads(Candidate<'a>, usize),
     /// With the next command, once this reply has arrived.
     Reply(BoxFuture<'static, Bytes>),
     /// With the same command, once everything before it is answered and the prerequisite is met.
@@ -138,7 +135,7 @@ impl ClientExecutor {
             transaction: None,
             watches: ConnectionWatches::default(),
             parked: None,
-            parked_slow: None,
+            batcher: PipelineBatcher::default(),
             prefetcher: Prefetcher::default(),
             sampler: Sampler::new(seed),
             retry: RetryState::default(),
@@ -258,15 +255,8 @@ impl ClientExecutor {
                         Box::pin(self.flush(out)).await;
                     }
                 }
-                Next::Barrier(candidate)
-                    if rest.at < batch.len() && shared_reads::begins_shared_read(self, &candidate) =>
-                {
-                    Box::pin(shared_reads::read_together(self, candidate, &mut rest, out)).await;
-                }
-                Next::Barrier(candidate) if shared_writes::accepts(self, &candidate, &rest) => {
-                    shared_writes::push(self, &candidate, out);
-                }
-                Next::Barrier(candidate) => Box::pin(self.barrier(candidate, out)).await,
+                Next::Barrier(candidate, barrier) => Box::pin(self.barrier(candidate, barrier, out)).await,
+                Next::BatchedReads(first, until) => Box::pin(self.read_together(first, until, &mut rest, out)).await,
                 Next::Retry(prerequisite) => {
                     rest.at -= 1;
                     Box::pin(self.prepare_retry(prerequisite, &rest, out)).await;
@@ -306,7 +296,7 @@ impl ClientExecutor {
             self.runner.cached.now = self.runner.dispatcher.now();
         }
         larder_base::activity::note(self.runner.cached.now.boot_ns);
-        self.runner.meter.set_time(self.runner.cached.now.boot_ns);
+        self.runner.recorder.set_time(self.runner.cached.now.boot_ns);
         self.read_routes();
         self.runner.cached.stores_events =
             self.runner.dispatcher.placement.stores_notifications(self.runner.cached.now);
@@ -320,7 +310,7 @@ impl ClientExecutor {
         } else {
             clients.replies.credit.room_bytes()
         };
-        self.runner.logging = Logging::wanted(clients, bytes);
+        self.runner.recorder.begin_batch(clients, bytes);
         if clients.access.version() != self.runner.session.users_version {
             self.renew_user();
         }
@@ -328,7 +318,7 @@ impl ClientExecutor {
     }
 
     fn end_batch(&mut self, commands: usize) {
-        self.runner.meter.stop();
+        self.runner.recorder.stop();
         if !self.is_streamed {
             self.runner.window.credit = None;
         }
@@ -379,92 +369,104 @@ impl ClientExecutor {
                 return Next::Done;
             }
         };
-        let key = prefetched.and_then(|prefetched| prefetched.key);
-        let mut candidate =
-            Candidate { entry, args, key, keys: Keys::None, needs_several: false, spans: false, is_full: false };
+        let mut candidate = Candidate { key: prefetched.and_then(|it| it.key), ..Candidate::new(entry, args) };
         if let Some(next) = self.admit(&mut candidate, rest.at - 1, out) {
             return next;
         }
-        if !self.outstanding.pending.is_empty() && !self.runner.cached.map.is_single && self.would_overtake(&candidate)
-        {
-            if !shared_writes::accepts(self, &candidate, rest) {
-                return Next::Retry(self.prerequisite_for_order());
-            }
-            candidate.spans = true;
+        let has_pending = !self.outstanding.pending.is_empty();
+        let is_batched = has_pending && !self.runner.cached.map.is_single && self.would_overtake(&candidate);
+        if is_batched && self.offer_to_batcher(&candidate, rest) != Some(Batching::Write) {
+            return Next::Retry(self.prerequisite_for_order());
         }
-        let entry = candidate.entry;
-        self.note(entry);
-        if self.runner.logging.each {
-            self.runner.note_large(entry, args);
+        let (in_transaction, has_following) = (self.transaction.is_some(), rest.at < rest.batch.len());
+        let route = Route::of(&candidate, Situation { in_transaction, has_pending, has_following, is_batched });
+        self.note(candidate.entry);
+        self.runner.recorder.inspect(&self.runner.session.client, candidate.entry, args);
+        if !matches!(route, Route::Queued) {
+            self.begin_command(&candidate);
         }
-        if self.transaction.is_some() && !runs_inside_multi(entry) {
-            self.queue(&candidate, out);
-            return Next::Done;
-        }
+        self.start(candidate, route, rest, out)
+    }
+
+    /// Counts, samples and tracks a command that is about to run.
+    #[inline]
+    fn begin_command(&mut self, candidate: &Candidate<'_>) {
+        let (entry, args) = (candidate.entry, candidate.args);
         if candidate.needs_several {
             self.runner.note_several_slots(entry, std::iter::once((entry, args)));
         }
         if entry.single_key == 0 && (self.runner.cached.map.is_single || self.runner.cached.map.version != 0) {
-            sampling::sample_grouped(&self.runner, self.transaction.as_deref(), &candidate);
+            sampling::sample_grouped(&self.runner, self.transaction.as_deref(), candidate);
         }
         if self.runner.session.tracked.is_some() {
             self.runner.track(entry, args);
             // A lease must hold after the keys are tracked, or their invalidation may have passed already.
             self.runner.cached.now.boot_ns = (self.runner.dispatcher.env.boot_ns)();
         }
-        self.runner.meter.begin(entry);
-        self.start(candidate, rest, out)
+        self.runner.recorder.begin(entry);
     }
 
-    /// Chooses the path for an admitted command, and takes it unless the command has to wait.
+    /// Takes a command's route, as far as that needs no wait.
     #[inline]
-    fn start<'a>(&mut self, candidate: Candidate<'a>, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
-        let (entry, args) = (candidate.entry, candidate.args);
-        match (&entry.spec.handler, candidate.keys) {
-            _ if candidate.spans
-                || entry.spec.runs_in_steps
-                || entry.blocking.is_some_and(|blocking| waits(blocking, args)) =>
-            {
-                Next::Barrier(candidate)
+    fn start<'a>(
+        &mut self,
+        command: Candidate<'a>,
+        route: Route,
+        rest: &mut Cursor<'a>,
+        out: &mut ReplyBuffer,
+    ) -> Next<'a> {
+        let (entry, args) = (command.entry, command.args);
+        match route {
+            Route::Keyed(place, handler) => return self.keyed(&command, place, handler, rest, out),
+            Route::Connection => return self.connection(entry, args, out),
+            Route::Queued => self.queue(&command, out),
+            Route::Multi => self.multi(entry, args, out),
+            Route::BatchedWrite => self.push_batched(&command, out),
+            Route::LocalFanout if self.runner.fan_out_locally(&command, out) => {}
+            Route::PipelinedExec if self.exec_pipelined(out) => {}
+            Route::LocalFanout | Route::PipelinedExec => {
+                let barrier = Barrier::of(&command);
+                return self.batch_or_wait(command, barrier, rest, out);
             }
-            (
-                Handler::Read(run) | Handler::ReadFanout(run, _) | Handler::Write(run) | Handler::WriteFanout(run, _),
-                Keys::OnePartition(place),
-            ) => {
-                let writes = matches!(entry.spec.handler, Handler::Write(_) | Handler::WriteFanout(..));
-                self.keyed(&candidate, place, (*run, writes), rest, out)
-            }
-            (_, Keys::SeveralPartitions)
-                if entry.is_string_fanout
-                    && self.outstanding.pending.is_empty()
-                    && self.runner.fan_out_locally(&candidate, out) =>
-            {
-                self.runner.show(entry, args);
-                Next::Done
-            }
-            (Handler::Control(Control::Multi), _) if self.transaction.is_none() => {
-                let begun = self.runner.dispatcher.stats.timing.begin(false);
-                self.begin_transaction();
-                out.ok();
-                self.runner.log_command(begun, entry, args, 0);
-                self.runner.show(entry, args);
-                Next::Done
-            }
-            // An EXEC without other commands around it is sent on its own.
-            (Handler::Control(Control::Exec), _)
-                if (rest.at < rest.batch.len() || !self.outstanding.pending.is_empty()) && self.exec_pipelined(out) =>
-            {
-                Next::Done
-            }
-            (Handler::Connection(_), _)
-                if self.outstanding.pending.is_empty()
-                    || entry.spec.prepares == Prepares::Database
-                    || entry.name == "ping" =>
-            {
-                self.connection(entry, args, out)
-            }
-            _ => Next::Barrier(candidate),
+            Route::Barrier(barrier) => return self.batch_or_wait(command, barrier, rest, out),
         }
+        Next::Done
+    }
+
+    #[inline(never)]
+    fn multi(&mut self, entry: &CommandEntry, args: Args<'_>, out: &mut ReplyBuffer) {
+        let begun = self.runner.recorder.start_timer(false);
+        self.begin_transaction();
+        out.ok();
+        let took = Took::here(self.runner.recorder.elapsed_us(begun, entry));
+        self.runner.complete(Completion::new(entry, args, &[], took));
+    }
+
+    /// Lets a barrier command share its round trips with the commands behind it, if it can.
+    #[inline(never)]
+    fn batch_or_wait<'a>(
+        &mut self,
+        command: Candidate<'a>,
+        barrier: Barrier,
+        rest: &Cursor<'a>,
+        out: &ReplyBuffer,
+    ) -> Next<'a> {
+        match self.offer_to_batcher(&command, rest) {
+            None => Next::Barrier(command, barrier),
+            Some(Batching::Reads { until }) => Next::BatchedReads(command, until),
+            Some(Batching::Write) => {
+                self.push_batched(&command, out);
+                Next::Done
+            }
+        }
+    }
+
+    /// Asks the batcher about a command that would have to wait for the earlier ones.
+    #[inline(never)]
+    fn offer_to_batcher(&mut self, command: &Candidate<'_>, rest: &Cursor<'_>) -> Option<Batching> {
+        let transaction = self.transaction.as_deref().map(|queued| (queued, self.may_pipeline(queued)));
+        let pipeline = Pipeline { runner: &self.runner, transaction, rest };
+        self.batcher.offer(&pipeline, command, &mut self.outstanding.pending)
     }
 
     /// Whether the script of the command at position `at` is unknown here and has not been requested from other nodes
@@ -507,15 +509,4 @@ impl Drop for ClientExecutor {
     fn drop(&mut self) {
         self.end_transaction();
     }
-}
-
-/// Whether a blocking command would wait if there is nothing for it. With wrong arguments it runs at once and answers
-/// the error.
-fn waits(blocking: &Blocking, args: Args<'_>) -> bool {
-    matches!((blocking.timeout)(args), Ok(WaitFor::Ever | WaitFor::Ms(_)))
-}
-
-/// Whether a command runs at once between MULTI and EXEC, instead of being queued.
-fn runs_inside_multi(entry: &CommandEntry) -> bool {
-    entry.spec.runs_in_multi
 }

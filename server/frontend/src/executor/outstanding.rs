@@ -1,23 +1,25 @@
 //! Completes the replies of a batch: those that are outstanding behind later commands, errors, and CLIENT REPLY.
 
+use super::batcher::delivery::{deliver_segments, is_divisible};
+use super::batcher::only_partition;
+use super::gates::Candidate;
 use super::keyed::Cursor;
-use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
-use super::pieces::{deliver_pieces, is_divisible};
+use super::pending::{Pending, PendingSubBatch, ReplyPart, ReplyPlaceholder, Segment, splice};
+use super::recorder::count_if_error;
 use super::runner::redirects::{self, ReplicaReader};
 use super::runner::reply_window::{Round, release_spare};
-use super::shared_writes::Sharing;
-use super::{ClientExecutor, cut_reads, meter};
+use super::{ClientExecutor, cut_reads};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder_dispatch::Dispatcher;
 use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
+use larder_dispatch::{Dispatcher, key_positions};
 use larder_engine::exec::cost;
 use larder_engine::flow::Flow;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
-use larder_protocol::{Args, ReplyBuffer};
+use larder_protocol::{Args, ReplyBuffer, slot_of};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -33,7 +35,6 @@ pub(super) struct Outstanding {
     /// Deferred replies of consecutive commands with the same name. Later output waits for them. As for
     /// [`Parked`](super::blocking::Parked), the mutexes are never contended.
     pub deferred: Vec<Mutex<BoxFuture<'static, Bytes>>>,
-    pub sharing: Sharing,
 }
 
 impl Outstanding {
@@ -65,6 +66,29 @@ impl ClientExecutor {
         self.resume();
     }
 
+    /// Adds a command to the batched writes. For EXEC, that is its transaction.
+    pub(super) fn push_batched(&mut self, command: &Candidate<'_>, out: &ReplyBuffer) {
+        let (entry, args) = (command.entry, command.args);
+        let Some(transaction) = self.transaction.take() else {
+            self.runner.mark_written(entry, args);
+            let partition = only_partition(&self.runner.cached.map, std::iter::once((entry, args)));
+            let slot = key_positions(entry.spec.keys, args).find_map(|at| args.get(at)).map_or(0, slot_of);
+            let (options, part) = (self.runner.options(), ReplyPart::Alone { silent: false });
+            self.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
+            if self.runner.follows_writes(entry) {
+                self.outstanding.pending.order_last_segment();
+            }
+            return;
+        };
+        if transaction.needs_several {
+            self.runner.note_several_slots(entry, transaction.commands());
+        }
+        transaction.commands().for_each(|(entry, args)| self.runner.mark_written(entry, args));
+        self.push_transaction(&transaction, only_partition(&self.runner.cached.map, transaction.commands()), out);
+        self.transaction = Some(transaction);
+        self.end_transaction();
+    }
+
     /// Waits for the deferred replies. Then sends the sub-batches, waits for their outcomes, and fills in the reply
     /// placeholders.
     pub(super) async fn flush(&mut self, out: &mut ReplyBuffer) {
@@ -74,16 +98,16 @@ impl ClientExecutor {
         if self.outstanding.pending.is_empty() {
             return;
         }
-        self.runner.meter.stop();
-        let Pending { mut sub_batches, mut placeholders, shared_until, .. } =
+        self.runner.recorder.stop();
+        let Pending { mut sub_batches, mut placeholders, batched_until, .. } =
             std::mem::take(&mut self.outstanding.pending);
-        let pieces: SmallVec<[Vec<Piece>; 4]> =
-            sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
+        let segments: SmallVec<[Vec<Segment>; 4]> =
+            sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.segments)).collect();
         let (dispatcher, commands) = (&self.runner.dispatcher, placeholders.len());
-        let route = |(sub_batch, pieces): (_, &Vec<Piece>)| self.route(sub_batch, !pieces.is_empty());
-        let mut routed_batches: Vec<RoutedBatch> = sub_batches.into_iter().zip(&pieces).map(route).collect();
+        let route = |(sub_batch, segments): (_, &Vec<Segment>)| self.route(sub_batch, !segments.is_empty());
+        let mut routed_batches: Vec<RoutedBatch> = sub_batches.into_iter().zip(&segments).map(route).collect();
         // A read that is cut runs later. So it must not precede a write to its key.
-        let may_cut = |it: &RoutedBatch| !(it.batch.writes || it.batch.scripts || shared_until.is_some());
+        let may_cut = |it: &RoutedBatch| !(it.batch.writes || it.batch.scripts || batched_until.is_some());
         let round = if routed_batches.iter().all(may_cut) { Round::Reads } else { Round::Writes };
         let pool = &dispatcher.node.clients().replies.credit;
         release_spare(out);
@@ -98,34 +122,33 @@ impl ClientExecutor {
         if matches!(in_flight, Some((_, true))) || room.has_waited {
             self.runner.cached.now = dispatcher.now();
         }
-        let (independent, shared) = routed_batches.split_at(routed_batches.len() - usize::from(shared_until.is_some()));
+        let (independent, batched) =
+            routed_batches.split_at(routed_batches.len() - usize::from(batched_until.is_some()));
         dispatcher.router.sync_followers(independent, self.runner.cached.now).await;
         let mut delivered = dispatcher.coordinator.deliver_independent(independent, self.runner.cached.now).await;
-        // Holds the place of the shared writes, which must also follow the pieces of the others.
-        delivered.extend(shared.iter().map(|_| Delivery::Failed(Failure::KeysSpread)));
-        for (sub_batch, pieces) in pieces.iter().enumerate() {
+        // Holds the place of the batched writes, which must also follow the segments of the others.
+        delivered.extend(batched.iter().map(|_| Delivery::Failed(Failure::KeysSpread)));
+        for (sub_batch, segments) in segments.iter().enumerate() {
             if sub_batch == independent.len() {
-                let sharing = &mut self.outstanding.sharing;
                 delivered[sub_batch] = match has_failed_write(&routed_batches, &delivered) {
                     true => Delivery::Failed(Failure::Down),
-                    false => Box::pin(sharing.deliver(dispatcher, &shared[0], pieces)).await,
+                    false => Box::pin(self.batcher.deliver(dispatcher, &batched[0], segments)).await,
                 };
             }
-            if !pieces.is_empty() && is_divisible(&delivered[sub_batch]) {
+            if !segments.is_empty() && is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
-                deliver_pieces(dispatcher, refused, pieces, &mut placeholders, &mut delivered).await;
+                deliver_segments(dispatcher, refused, segments, &mut placeholders, &mut delivered).await;
             }
         }
         drop(in_flight);
         self.has_failed_write |= writes && has_failed_write(&routed_batches, &delivered);
         let mut cut = 0;
         for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(&delivered).enumerate() {
-            self.log_delivered(sub_batch, routed, delivered, &placeholders);
+            let client = &self.runner.session.client;
+            self.runner.recorder.complete_sub_batch(client, (sub_batch, &routed.batch), delivered, &placeholders);
             cut += (0..routed.batch.count as usize).rev().take_while(|index| delivered.has_cut(*index)).count();
         }
-        if !self.runner.unshown.is_empty() {
-            self.runner.show_delivered(&placeholders, &delivered);
-        }
+        self.runner.recorder.show_delivered(&placeholders, &delivered);
         if cut < commands {
             let pool = &self.runner.dispatcher.node.clients().replies.credit;
             self.runner.window.learn(pool, round, commands - cut, reply_bytes(&delivered));
@@ -138,7 +161,7 @@ impl ClientExecutor {
     }
 
     async fn append_deferred(&mut self, out: &mut ReplyBuffer) {
-        self.runner.meter.stop();
+        self.runner.recorder.stop();
         for reply in std::mem::take(&mut self.outstanding.deferred) {
             out.raw(&reply.into_inner().await);
         }
@@ -175,23 +198,6 @@ impl ClientExecutor {
         RoutedBatch { partition, batch, port, whole }
     }
 
-    /// Logs the commands of a delivered sub-batch that were slow or have a large reply.
-    #[inline]
-    pub(super) fn log_delivered(
-        &self,
-        sub_batch: usize,
-        routed: &RoutedBatch,
-        delivered: &Delivery,
-        placeholders: &[ReplyPlaceholder],
-    ) {
-        if let Delivery::Applied(replies) = delivered
-            && (replies.slow.is_some() || replies.bytes.len() >= self.runner.logging.large_from[1])
-        {
-            let placeholder = |at: usize| placeholders.iter().find(|it| it.sub_batch == sub_batch && it.index == at);
-            self.runner.log_batch_commands(&routed.batch, replies, placeholder);
-        }
-    }
-
     /// Answers a command that was refused before anything was done. In a transaction, EXEC will fail, too.
     pub(super) fn refuse(&mut self, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
         if let Some(transaction) = &mut self.transaction {
@@ -208,9 +214,9 @@ impl ClientExecutor {
     }
 
     /// Counts the reply of the last command, which begins at `mark`.
-    pub(super) fn answered_late(&self, mark: usize, out: &ReplyBuffer) {
+    pub(super) fn answered_late(&mut self, mark: usize, out: &ReplyBuffer) {
         if let Some(entry) = self.last {
-            self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
+            self.runner.recorder.complete_wait(&self.runner.session.client, entry, &out.as_slice()[mark..]);
         }
     }
 
@@ -232,7 +238,7 @@ impl ClientExecutor {
     }
 }
 
-/// Whether a sub-batch with writes has met an outage. The outcomes of pieces follow those of the sub-batches.
+/// Whether a sub-batch with writes has met an outage. The outcomes of segments follow those of the sub-batches.
 fn has_failed_write(routed_batches: &[RoutedBatch], delivered: &[Delivery]) -> bool {
     let writes = |at: usize| routed_batches.get(at).is_none_or(|routed| routed.batch.writes);
     delivered.iter().enumerate().any(|(at, delivery)| delivery.is_outage() && writes(at))
@@ -261,7 +267,7 @@ fn fill_placeholders(
         && reader.is_none()
     {
         for placeholder in placeholders {
-            meter::answered(&dispatcher.stats, usize::from(placeholder.command), replies.get(placeholder.index));
+            count_if_error(&dispatcher.stats, usize::from(placeholder.command), replies.get(placeholder.index));
         }
         return out.raw_owned(std::mem::take(&mut replies.bytes));
     }
@@ -275,7 +281,7 @@ fn fill_placeholders(
             out.truncate(mark);
             moved.write(Args::new(&[], &[]), out);
         }
-        meter::answered(&dispatcher.stats, usize::from(placeholder.command), &out.as_slice()[mark..]);
+        count_if_error(&dispatcher.stats, usize::from(placeholder.command), &out.as_slice()[mark..]);
     });
 }
 

@@ -24,13 +24,13 @@ pub(super) struct PendingSubBatch {
     denyoom: bool,
     scripts: bool,
     needs_estimate: bool,
-    /// If there are transactions among its commands, or it is shared: its pieces.
-    pub pieces: Vec<Piece>,
+    /// If there are transactions among its commands, or batched writes: its segments.
+    pub segments: Vec<Segment>,
 }
 
-/// A segment of a sub-batch: one transaction, or a run of independent commands.
+/// A part of a sub-batch: one transaction, or a run of independent commands.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Piece {
+pub(super) struct Segment {
     /// The number of its first command in the sub-batch, and where that begins.
     pub index: usize,
     pub byte: usize,
@@ -63,7 +63,7 @@ impl PendingSubBatch {
             denyoom: false,
             scripts: false,
             needs_estimate: false,
-            pieces: Vec::new(),
+            segments: Vec::new(),
         }
     }
 
@@ -74,13 +74,13 @@ impl PendingSubBatch {
             ReplyPart::First(_) => true,
             ReplyPart::Alone { .. } => partition.is_none(),
         };
-        let first = Piece { index: 0, byte: 0, whole: false, partition: Some(self.partition), is_ordered: false };
-        let last = self.pieces.last().unwrap_or(&first);
+        let first = Segment { index: 0, byte: 0, whole: false, partition: Some(self.partition), is_ordered: false };
+        let last = self.segments.last().unwrap_or(&first);
         if whole || last.whole || last.partition != partition {
-            if self.pieces.is_empty() && self.count > 0 {
-                self.pieces.push(first);
+            if self.segments.is_empty() && self.count > 0 {
+                self.segments.push(first);
             }
-            self.pieces.push(Piece {
+            self.segments.push(Segment {
                 index: self.count as usize,
                 byte: self.bytes.len(),
                 whole,
@@ -127,8 +127,8 @@ pub(super) struct Pending {
     pub placeholders: Vec<ReplyPlaceholder>,
     /// Whether a tentative script is among the commands. On the client port there is only one sub-batch then.
     pub has_tentative_script: bool,
-    /// Set if the last sub-batch is for [shared writes](super::shared_writes): the position in the batch behind them.
-    pub shared_until: Option<NonZeroUsize>,
+    /// Set if the last sub-batch is for [batched writes](super::batcher): the position in the batch behind them.
+    pub batched_until: Option<NonZeroUsize>,
 }
 
 impl Pending {
@@ -152,20 +152,20 @@ impl Pending {
     }
 
     /// Begins the sub-batch that takes the commands before position `until`, whatever their partitions.
-    pub fn begin_shared(&mut self, until: usize) {
+    pub fn begin_batched(&mut self, until: usize) {
         self.add_sub_batch(PartitionId(0));
-        self.shared_until = NonZeroUsize::new(until);
+        self.batched_until = NonZeroUsize::new(until);
     }
 
-    /// Notes that the last shared command must follow the writes before it.
-    pub fn order_last_piece(&mut self) {
-        if let Some(piece) = self.sub_batches.last_mut().and_then(|shared| shared.pieces.last_mut()) {
-            piece.is_ordered = true;
+    /// Notes that the last batched write must follow the writes before it.
+    pub fn order_last_segment(&mut self) {
+        if let Some(segment) = self.sub_batches.last_mut().and_then(|batched| batched.segments.last_mut()) {
+            segment.is_ordered = true;
         }
     }
 
-    /// Appends a command to the sub-batch of its partition, or to the shared one, and keeps a place for its reply. Only
-    /// a shared command may be without a partition.
+    /// Appends a command to the sub-batch of its partition, or to that of the batched writes, and keeps a place for its reply. Only
+    /// a batched write may be without a partition.
     pub fn push(
         &mut self,
         partition: Option<PartitionId>,
@@ -174,7 +174,7 @@ impl Pending {
         out: &ReplyBuffer,
         part: ReplyPart,
     ) {
-        let position = match partition.filter(|_| self.shared_until.is_none()) {
+        let position = match partition.filter(|_| self.batched_until.is_none()) {
             Some(id) => {
                 self.sub_batches.iter().position(|it| it.partition == id).unwrap_or_else(|| self.add_sub_batch(id))
             }

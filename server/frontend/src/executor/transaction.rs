@@ -14,6 +14,7 @@ pub(super) use queue::Transaction;
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
+use super::recorder::{Completion, Took};
 use super::runner::redirects;
 use super::runner::reply_window::release_spare;
 use super::wait::count_replicas;
@@ -51,7 +52,7 @@ impl ClientExecutor {
         let Some(transaction) = &mut self.transaction else { return };
         match refusal {
             Some(rejection) => {
-                self.runner.meter.reject(candidate.entry);
+                self.runner.recorder.reject(candidate.entry);
                 self.refuse(&rejection, candidate.args, out);
             }
             None => {
@@ -209,7 +210,7 @@ impl ClientExecutor {
         }
         // MONITOR is shown the commands one by one, as their replies are written below. A flush drops indexes there.
         let is_plain = transaction.is_all_data()
-            && !self.runner.logging.monitored
+            && !self.runner.recorder.is_monitored()
             && (!transaction.flushes || self.runner.dispatcher.node.search_catalog().is_empty());
         if is_plain && self.exec_now(transaction, watch, out) {
             self.runner.drop_silenced_reply(mark, out);
@@ -234,9 +235,8 @@ impl ClientExecutor {
             && let Some(replies) =
                 replies.take_if(|all| all.len() == transaction.entries.len() && all.bytes.len() > cost::REPLY_BYTES_MAX)
         {
-            for (at, (Queued { entry, .. }, _)) in transaction.iter().enumerate() {
-                self.runner.meter.begin(entry);
-                self.runner.meter.answered(entry.index, replies.get(at));
+            for (at, (entry, args)) in transaction.commands().enumerate() {
+                self.complete_queued(entry, args, &replies, at);
             }
             out.array_header(transaction.entries.len());
             let bytes = replies.bytes;
@@ -266,11 +266,14 @@ impl ClientExecutor {
             let mark = out.len();
             if !shared {
                 wrote_everywhere |= entry.is_everywhere() && entry.is_write();
-                match ran_ahead.pop_front_if(|(position, _)| *position == at) {
-                    Some((_, reply)) => out.raw_owned(reply),
+                let us = match ran_ahead.pop_front_if(|(position, _)| *position == at) {
+                    Some((_, (reply, us))) => {
+                        out.raw_owned(reply);
+                        us
+                    }
                     None => self.exec_other(entry, args, out).await,
-                }
-                self.runner.show(entry, args);
+                };
+                self.runner.complete(Completion::new(entry, args, &out.as_slice()[mark..], Took::here(us)));
                 self.runner.drop_silenced_reply(mark, out);
                 continue;
             }
@@ -286,12 +289,7 @@ impl ClientExecutor {
                 });
             }
             let reply = replies.as_ref().filter(|replies| next < replies.len()).ok_or(Rejection::Malformed)?;
-            self.runner.meter.begin(entry);
-            self.runner.meter.answered(entry.index, reply.get(next));
-            if self.runner.logging.monitored {
-                self.runner.show(entry, args);
-                self.runner.show_all(reply.calls_of(next).cloned());
-            }
+            self.complete_queued(entry, args, reply, next);
             out.raw(reply.get(next));
             if is_flush(entry.spec) {
                 self.runner.drop_flushed_indexes(entry, mark, out).await;
@@ -311,7 +309,7 @@ impl ClientExecutor {
         let Some(place) = transaction.place.or(watch.first().map(|watch| watch.place)) else {
             return Ok(Some(Replies::default()));
         };
-        self.runner.meter.stop();
+        self.runner.recorder.stop();
         let mut batch = self.encode(transaction);
         let may_repeat =
             watch.is_empty() && transaction.is_all_data() && !transaction.uses_pubsub && !transaction.searches;
@@ -326,7 +324,6 @@ impl ClientExecutor {
             // Clients check the reply to EXEC for errors, not its elements.
             Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Delivery::Applied(replies) => {
-                self.log_queued_commands(transaction, &replies);
                 if let Some(reader) = redirects::replica_reader(&self.runner).filter(|_| !transaction.writes) {
                     let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
                     let moved = shared.filter_map(|((queued, _), at)| {
@@ -390,19 +387,12 @@ impl ClientExecutor {
         }
     }
 
-    /// [`Runner::log_command`] for the commands of a transaction's sub-batch.
-    fn log_queued_commands(&self, transaction: &Transaction, replies: &Replies) {
-        if replies.slow.is_none() && replies.bytes.len() < self.runner.logging.large_from[1] {
-            return;
-        }
-        let slow = replies.slow.as_ref().map_or(&[][..], |slow| slow);
-        let shared = transaction.iter().filter(|(queued, _)| queued.shared);
-        for (number, (queued, args)) in shared.enumerate() {
-            if let Some((_, us)) = slow.iter().find(|(at, _)| *at as usize == number) {
-                self.runner.note_late(queued.entry, args, *us);
-            }
-            self.runner.log_command(None, queued.entry, args, replies.get(number).len());
-        }
+    /// Records the command at `index` of a transaction's sub-batch.
+    fn complete_queued(&mut self, entry: &CommandEntry, args: Args<'_>, replies: &Replies, index: usize) {
+        let calls: Vec<Bytes> = replies.calls_of(index).cloned().collect();
+        let done = Completion::new(entry, args, replies.get(index), Took::in_sub_batch(replies, index));
+        self.runner.recorder.begin(entry);
+        self.runner.complete(Completion { calls: &calls, ..done });
     }
 
     fn encode(&self, transaction: &Transaction) -> EncodedBatch {
@@ -428,17 +418,17 @@ impl ClientExecutor {
         }
     }
 
-    /// Runs a queued command that does not work on the slot.
-    async fn exec_other(&mut self, entry: &'static CommandEntry, args: Args<'_>, out: &mut ReplyBuffer) {
+    /// Runs a queued command that does not work on the slot. Returns its microseconds, if they are worth recording.
+    async fn exec_other(&mut self, entry: &'static CommandEntry, args: Args<'_>, out: &mut ReplyBuffer) -> Option<u64> {
         out.set_version(self.runner.session.version);
-        self.runner.meter.begin(entry);
-        let mark = out.len();
+        self.runner.recorder.begin(entry);
+        let (mark, mut us) = (out.len(), None);
         let result = match entry.spec.handler {
             Handler::Connection(_) => {
                 self.runner.session.in_exec = true;
-                let begun = self.runner.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
+                let begun = self.runner.recorder.start_timer(!entry.has(Flags::FAST));
                 let flow = self.call_connection(entry.spec, args, out);
-                self.runner.log_command(begun, entry, args, out.len() - mark);
+                us = self.runner.recorder.elapsed_us(begun, entry);
                 self.runner.session.in_exec = false;
                 self.finish(flow, out).await;
                 Ok(())
@@ -475,7 +465,7 @@ impl ClientExecutor {
             out.truncate(mark);
             rejection.write(args, out);
         }
-        self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
+        us
     }
 
     /// The sub-batch runs in the place of its first command, or before everything if keys are watched. So what it calls
@@ -506,20 +496,21 @@ impl ClientExecutor {
         self.runner.read_clocks();
     }
 
-    /// Runs the FUNCTION commands between position `from` and the first FCALL, and returns their positions and replies.
+    /// Runs the FUNCTION commands between position `from` and the first FCALL, and returns their positions, replies and
+    /// times.
     /// Not for a transaction that watches keys: a library must not change if that is aborted.
     pub(super) async fn run_function_commands_ahead(
         &mut self,
         transaction: &Transaction,
         from: usize,
-    ) -> VecDeque<(usize, Bytes)> {
+    ) -> VecDeque<(usize, (Bytes, Option<u64>))> {
         let first_call = transaction.entries.iter().position(|queued| queued.entry.name.starts_with("fcall"));
         let mut replies = VecDeque::new();
         for (at, (entry, args)) in transaction.commands().enumerate().take(first_call.unwrap_or(0)).skip(from) {
             if entry.name.starts_with("function|") {
                 let mut reply = ReplyBuffer::default();
-                self.exec_other(entry, args, &mut reply).await;
-                replies.push_back((at, reply.take()));
+                let us = self.exec_other(entry, args, &mut reply).await;
+                replies.push_back((at, (reply.take(), us)));
                 self.runner.read_clocks();
             }
         }
@@ -536,7 +527,7 @@ impl ClientExecutor {
         let commands = transaction.commands().map(|(entry, args)| (entry.spec, args));
         let reservation = Reservation::new(&self.runner.dispatcher.node, &self.runner.session.client, commands);
         if let Some(reservation) = &reservation {
-            self.runner.meter.stop();
+            self.runner.recorder.stop();
             reservation.attach().arrived().await;
             self.runner.read_clocks();
         }

@@ -48,7 +48,7 @@ impl ConnectionWatches {
     pub(super) async fn watch_keys(&mut self, runner: &mut Runner, candidate: &Candidate<'_>) -> Result<(), Rejection> {
         let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::CrossSlot) };
         self.admit(runner, place, candidate.args.from(1))?;
-        runner.meter.stop();
+        runner.recorder.stop();
         if !candidate.spans {
             return self.watch_in_partition(runner, place, candidate.args).await;
         }

@@ -117,7 +117,7 @@ impl Runner {
         if !out.as_slice()[mark..].starts_with(b"+") || self.dispatcher.node.search_catalog().is_empty() {
             return;
         }
-        self.meter.stop();
+        self.recorder.stop();
         let database = (!is_flushall(entry.spec)).then_some(self.session.database);
         if let Err(error) = drop_flushed(&*self.dispatcher.node, database).await {
             out.truncate(mark);
@@ -128,7 +128,7 @@ impl Runner {
 
     /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
     pub async fn persist_flush(&mut self) {
-        self.meter.stop();
+        self.recorder.stop();
         let leads = |id: &PartitionId| self.dispatcher.partition(*id).leads();
         let is_local = self.cluster.is_some() && self.own_partitions(FORMER_MASTER_NS).iter().all(leads);
         self.dispatcher.node.persist_flush(!is_local).await;

@@ -13,7 +13,7 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
 
 /// Why a command goes to the coordinator.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Occasion {
     /// It uses keys of several slots together.
     SeveralSlots,
@@ -70,7 +70,7 @@ impl Runner {
         occasion: Occasion,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        self.meter.stop();
+        self.recorder.stop();
         self.mark_written(entry, args);
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, entry.spec, self.options(), args);
@@ -110,6 +110,23 @@ impl Runner {
                 Err(self.dispatcher.router.rejection(failure, first.map_or(0, slot_of)))
             }
         }
+    }
+
+    /// Counts a command, or the transaction that `entry` executes, as one that needs keys of several slots.
+    #[cold]
+    pub fn note_several_slots<'a>(
+        &self,
+        entry: &CommandEntry,
+        commands: impl Iterator<Item = (&'static CommandEntry, Args<'a>)>,
+    ) {
+        let (database, now_ns) = (self.session.database.0, self.cached.now.boot_ns);
+        self.dispatcher.stats.several_slots.add(now_ns, entry.name, || {
+            let mut keys = commands
+                .flat_map(|(entry, args)| key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)));
+            let first = keys.next();
+            let other = first.and_then(|first| keys.find(|key| slot_of(key) != slot_of(first)));
+            (database, first.into_iter().chain(other).collect())
+        });
     }
 
     /// Notes the partitions that a command of a distributed transaction may write to, for WAIT.

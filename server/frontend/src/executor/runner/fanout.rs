@@ -4,9 +4,9 @@
 use super::Runner;
 use super::all_partitions::port_of;
 use super::distributed::Occasion;
+use super::local_fanout::{Guards, lock_partitions};
 use crate::executor::gates::Candidate;
 use bytes::{Bytes, BytesMut};
-use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
 use larder_dispatch::fragments::{Fragment, FragmentResult, fragments};
 use larder_dispatch::key_positions;
@@ -22,8 +22,7 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, Fanout};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Flags, ReplyBuffer};
-use larder_replication::partition::{Partition, PartitionGuard, Role};
-use smallvec::SmallVec;
+use larder_replication::partition::PartitionGuard;
 use std::sync::Arc;
 
 /// Why a fragment cannot run at once.
@@ -84,22 +83,14 @@ impl Runner {
         if !fragments.iter().all(|fragment| dispatcher.partition(fragment.partition).may_answer_alone(now_ns)) {
             return Err(DeferReason::NotLocal);
         }
-        // Partitions are locked in this order everywhere.
         fragments.sort_unstable_by_key(|fragment| fragment.partition);
-        let mut guards: SmallVec<[PartitionGuard<'_>; 12]> = SmallVec::new();
-        for fragment in fragments.iter() {
-            let guard =
-                self.enter_locally(entry, run, dispatcher.partition(fragment.partition), fragment.command.get(0))?;
+        let (mut guards, partitions) = (Guards::new(), fragments.iter().map(|fragment| fragment.partition));
+        let now_ns = lock_partitions(&dispatcher, partitions, &mut guards, now_ns).ok_or(DeferReason::NotLocal)?;
+        for (fragment, guard) in fragments.iter().zip(&mut guards) {
+            self.check_fragment(entry, run, guard, fragment, now_ns)?;
             if entry.is_write() && guard.logs_alone() {
                 return Err(DeferReason::NotLocal);
             }
-            guards.push(guard);
-        }
-        // All leases must hold at one instant at which all partitions are locked.
-        let holds =
-            |fragment: &Fragment| dispatcher.partition(fragment.partition).lease_holds((dispatcher.env.boot_ns)());
-        if !fragments.iter().zip(&guards).all(|(fragment, guard)| guard.role == Role::Solo || holds(fragment)) {
-            return Err(DeferReason::NotLocal);
         }
         let (mut results, mut all, mut left) =
             (Vec::with_capacity(fragments.len()), RunOutcome::default(), self.cached.read_bytes_max);
@@ -109,7 +100,7 @@ impl Runner {
             all += ran;
             results.push(Ok(reply));
         }
-        self.meter.add(all);
+        self.recorder.add(all);
         Ok(results)
     }
 
@@ -126,10 +117,10 @@ impl Runner {
         let bytes_of = |result: &Option<FragmentResult>| result.iter().flatten().map(Bytes::len).sum::<usize>();
         let mut bytes = 0;
         for fragment in fragments {
-            let result = match self.run_now(entry, run, fragment.partition, fragment.command.get(0)) {
+            let result = match self.run_now(entry, run, fragment) {
                 Ok(reply) => Some(Ok(reply)),
                 Err(DeferReason::Expensive) if !entry.is_write() => {
-                    self.meter.stop();
+                    self.recorder.stop();
                     let delivered =
                         self.dispatcher.coordinator.deliver(&self.routed(entry, fragment), self.cached.now).await;
                     self.read_clocks();
@@ -152,7 +143,7 @@ impl Runner {
             results.push(result);
         }
         if results.iter().any(Option::is_none) {
-            self.meter.stop();
+            self.recorder.stop();
             let waiting: Vec<usize> = (0..fragments.len()).filter(|at| results[*at].is_none()).collect();
             let routed_batches: Vec<RoutedBatch> =
                 waiting.iter().map(|at| self.routed(entry, &fragments[*at])).collect();
@@ -168,35 +159,31 @@ impl Runner {
     }
 
     /// Runs a command on one partition if this node may answer locally and the command is cheap.
-    fn run_now(
-        &mut self,
-        entry: &CommandEntry,
-        run: DataFn,
-        partition: PartitionId,
-        args: Args<'_>,
-    ) -> Result<Bytes, DeferReason> {
-        let partition = Arc::clone(self.dispatcher.partition(partition));
-        let mut guard = self.enter_locally(entry, run, &partition, args)?;
-        let (reply, ran) = self.run_fragment(entry, run, &mut guard, args)?;
+    fn run_now(&mut self, entry: &CommandEntry, run: DataFn, fragment: &Fragment) -> Result<Bytes, DeferReason> {
+        let partition = Arc::clone(self.dispatcher.partition(fragment.partition));
+        let mut guard = partition.enter().ok_or(DeferReason::NotLocal)?;
+        self.check_fragment(entry, run, &mut guard, fragment, self.cached.now.boot_ns)?;
+        let (reply, ran) = self.run_fragment(entry, run, &mut guard, fragment.command.get(0))?;
         drop(guard);
-        self.meter.add(ran);
+        self.recorder.add(ran);
         Ok(reply)
     }
 
-    /// Locks a partition in which a fragment can run at once.
-    fn enter_locally<'p>(
+    /// Checks that a fragment can run at once in its locked partition.
+    fn check_fragment(
         &self,
         entry: &CommandEntry,
         run: DataFn,
-        partition: &'p Partition,
-        args: Args<'_>,
-    ) -> Result<PartitionGuard<'p>, DeferReason> {
-        let (mut guard, options) = (partition.enter().ok_or(DeferReason::NotLocal)?, self.options_for(entry));
+        guard: &mut PartitionGuard<'_>,
+        fragment: &Fragment,
+        now_ns: u64,
+    ) -> Result<(), DeferReason> {
+        let (args, options) = (fragment.command.get(0), self.options_for(entry));
         let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
         let (map, needs_estimate) = (&self.cached.map, entry.needs_estimate(args));
         let work = ClientCommand { command, options, map, reads_at_followers: false, needs_estimate };
-        match check_local(&mut guard, partition, &work, self.cached.now.boot_ns) {
-            Ok(..=OFFLOAD_COST) => Ok(guard),
+        match check_local(guard, self.dispatcher.partition(fragment.partition), &work, now_ns) {
+            Ok(..=OFFLOAD_COST) => Ok(()),
             Ok(_) => Err(DeferReason::Expensive),
             Err(_) => Err(DeferReason::NotLocal),
         }

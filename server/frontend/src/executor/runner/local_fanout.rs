@@ -1,11 +1,11 @@
 //! MGET and MSET over several partitions that this node may serve locally.
 //!
 //! The general path makes a command for each partition and merges their replies; for ten keys that costs more than the
-//! lookups. Here all locks are held at once, so that the commands are as atomic as in Redis. The locks are taken in the
-//! order of their partitions, as everywhere, so there is no deadlock.
+//! lookups. Here all locks are held at once, so that the commands are as atomic as in Redis.
 
 use super::Runner;
 use crate::executor::gates::Candidate;
+use crate::executor::recorder::{Completion, Took};
 use larder_base::ids::PartitionId;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::local_check::{WholePartition, check_local};
@@ -32,7 +32,7 @@ pub(super) struct Key {
 }
 
 pub(super) type Keys = SmallVec<[Key; 16]>;
-type Guards<'a> = SmallVec<[PartitionGuard<'a>; 12]>;
+pub(super) type Guards<'a> = SmallVec<[PartitionGuard<'a>; 12]>;
 
 /// One element of MGET's reply. A key of another type reads as null.
 #[inline(always)]
@@ -41,23 +41,42 @@ fn read_element(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuff
     Ok(())
 }
 
-/// Locks the partitions of all keys, and prefetches their items. `None` if a partition is busy.
+/// Locks partitions in ascending order, as everywhere, so there is no deadlock. `None` if one is busy.
+///
+/// Returns the boot time for [`check_local`]: all leases must hold at one instant at which all partitions are locked.
 #[inline]
-fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guards<'a>) -> Option<()> {
+pub(super) fn lock_partitions<'a>(
+    dispatcher: &'a Dispatcher,
+    ascending: impl Iterator<Item = PartitionId>,
+    guards: &mut Guards<'a>,
+    arrived_ns: u64,
+) -> Option<u64> {
+    for id in ascending {
+        guards.push(dispatcher.partition(id).enter()?);
+    }
+    let has_leases = guards.iter().any(|guard| guard.role != Role::Solo);
+    Some(if has_leases { (dispatcher.env.boot_ns)() } else { arrived_ns })
+}
+
+/// [`lock_partitions`] for those of all keys. It also prefetches their items.
+#[inline]
+fn lock_keys<'a>(
+    dispatcher: &'a Dispatcher,
+    keys: &mut [Key],
+    guards: &mut Guards<'a>,
+    arrived_ns: u64,
+) -> Option<u64> {
     let mut order = [0; KEYS_MAX];
     let order = &mut order[..keys.len()];
     for (at, (packed, key)) in order.iter_mut().zip(&*keys).enumerate() {
         *packed = u32::from(key.partition.0) << 16 | at as u32;
     }
     order.sort_unstable();
-    let mut last = None;
-    for at in order.iter().map(|packed| usize::from(*packed as u16)) {
-        let key = &mut keys[at];
-        if last.replace(key.partition) != Some(key.partition) {
-            guards.push(dispatcher.partition(key.partition).enter()?);
-        }
-        key.guard = guards.len() - 1;
-    }
+    let partitions = order.chunk_by(|one, next| one >> 16 == next >> 16).enumerate().map(|(guard, run)| {
+        run.iter().for_each(|packed| keys[usize::from(*packed as u16)].guard = guard);
+        PartitionId((run[0] >> 16) as u16)
+    });
+    let now_ns = lock_partitions(dispatcher, partitions, guards, arrived_ns)?;
     let guards = &guards[..];
     PrefetchStep::up_to_items(
         #[inline(always)]
@@ -67,7 +86,7 @@ fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guard
             }
         },
     );
-    Some(())
+    Some(now_ns)
 }
 
 impl Runner {
@@ -79,7 +98,7 @@ impl Runner {
         if !(args.len() - 1).is_multiple_of(step) || args.len() > 1 + KEYS_MAX {
             return false;
         }
-        let (begun, seed) = (self.dispatcher.stats.timing.begin(false), self.rng.next_u64());
+        let (begun, seed) = (self.recorder.start_timer(false), self.rng.next_u64());
         let (mut keys, hash_seed) = (Keys::new(), self.dispatcher.partition(PartitionId(0)).seed());
         for key in args.from(1).iter().step_by(step) {
             let partition = self.dispatcher.partition(self.cached.map.partition_of(key));
@@ -89,13 +108,10 @@ impl Runner {
             keys.push(Key { hash: hash_seed.hash(key), partition: partition.id(), guard: 0 });
         }
         let mut guards = Guards::new();
-        if lock_all(&self.dispatcher, &mut keys, &mut guards).is_none() {
+        let Some(now_ns) = lock_keys(&self.dispatcher, &mut keys, &mut guards, self.cached.now.boot_ns) else {
             return false;
-        }
-        if guards.iter().any(|guard| guard.role != Role::Solo) {
-            // All leases must hold at one instant at which all partitions are locked.
-            self.cached.now.boot_ns = (self.dispatcher.env.boot_ns)();
-        }
+        };
+        self.cached.now.boot_ns = now_ns;
         let run = if writes { Self::store_all } else { Self::read_all };
         let outcome = run(self, candidate, &keys, &mut guards, seed, out);
         drop(guards);
@@ -105,8 +121,8 @@ impl Runner {
         };
         keys.iter().filter(|_| writes).for_each(|key| self.written.mark(key.partition));
         self.cached.now.pass(args.len());
-        self.meter.add(outcome);
-        self.log_command(begun, entry, args, out.len() - mark);
+        let took = Took::here(self.recorder.elapsed_us(begun, entry));
+        self.complete(Completion { outcome, ..Completion::new(entry, args, &out.as_slice()[mark..], took) });
         true
     }
 

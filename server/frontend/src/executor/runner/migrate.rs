@@ -80,7 +80,7 @@ impl Runner {
                 return Ok(());
             }
         };
-        self.meter.stop();
+        self.recorder.stop();
         let mut report = MigrateReport::default();
         let stopped = self.move_keys(&order, candidate.args, &mut report).await;
         let text = match (report.refused, stopped) {

@@ -1,4 +1,4 @@
-//! Runs single commands for one connection, and records them. It knows nothing of pipelines and transactions.
+//! Runs single commands for one connection. It knows nothing of pipelines and transactions.
 
 mod all_partitions;
 pub mod distributed;
@@ -6,15 +6,15 @@ mod fanout;
 mod local_fanout;
 mod migrate;
 mod migrate_target;
-mod monitored;
-pub(super) mod observed;
 pub(super) mod redirects;
 pub(super) mod reply_window;
+mod tracking;
 
-use super::meter::Meter;
+use super::recorder::{Completion, Recorder};
 use super::wait::WrittenPartitions;
 use bytes::Bytes;
 use larder_base::ids::{ClientId, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_config::PipelineOrder;
 use larder_dispatch::Dispatcher;
@@ -22,6 +22,7 @@ use larder_dispatch::clock::ClockReading;
 use larder_dispatch::coordinator::Expense;
 use larder_dispatch::local_check::ClientCommand;
 use larder_dispatch::rejection::Rejection;
+use larder_engine::Family;
 use larder_engine::client::PortKind;
 use larder_engine::exec::cost;
 use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
@@ -31,8 +32,6 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::tracking::OwnChanges;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, ReplyBuffer};
-use monitored::PendingMonitorLine;
-use observed::Logging;
 use redirects::ClusterView;
 use reply_window::ReplyWindow;
 use std::sync::{Arc, OnceLock};
@@ -44,11 +43,8 @@ pub struct Runner {
     pub cached: NodeView,
     /// Set for a cluster client.
     pub cluster: Option<Box<ClusterView>>,
-    pub meter: Meter,
-    pub logging: Logging,
+    pub recorder: Recorder,
     pub window: ReplyWindow,
-    /// Commands for MONITOR, from the first pending one on.
-    pub unshown: Vec<PendingMonitorLine>,
     /// For MONITOR: the calls of the script that has just run as a distributed transaction.
     pub script_calls: Vec<Bytes>,
     /// For SLOWLOG: the cost of the distributed transaction that has just run, if it was expensive.
@@ -93,10 +89,8 @@ impl Runner {
                 read_bytes_max: cost::REPLY_BYTES_MAX,
             },
             cluster: session.port.is_cluster().then(|| Box::new(ClusterView::new(&dispatcher.routes, session.port))),
-            meter: Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns),
-            logging: Logging::default(),
+            recorder: Recorder::new(&dispatcher),
             window: ReplyWindow::new(&dispatcher.node.clients().replies.credit),
-            unshown: Vec::new(),
             script_calls: Vec::new(),
             expense: OnceLock::new(),
             own_changes: OwnChanges::default(),
@@ -111,11 +105,27 @@ impl Runner {
     }
 
     /// Whether commands of a pipeline may run together: none has to be redirected, tracked, silenced or observed.
-    pub fn may_share_rounds(&self) -> bool {
+    pub fn may_batch(&self) -> bool {
         self.session.port == PortKind::Client
             && self.session.tracked.is_none()
             && self.session.reply_mode.is_on()
-            && !(self.session.asking || self.logging.each || self.cached.scripts_run)
+            && !(self.session.asking || self.recorder.inspects_each() || self.cached.scripts_run)
+    }
+
+    pub fn pipeline_order(&self) -> PipelineOrder {
+        self.session.pipeline_order.unwrap_or(self.cached.pipeline_order)
+    }
+
+    /// Whether a command must take effect after the connection's earlier writes to other keys.
+    #[inline]
+    pub fn follows_writes(&self, entry: &CommandEntry) -> bool {
+        match self.pipeline_order() {
+            PipelineOrder::Strict => true,
+            PipelineOrder::Queues if planted(Bug::PushOvertakes) => false,
+            // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
+            PipelineOrder::Queues => can_announce(entry) && self.session.port == PortKind::Client,
+            PipelineOrder::PerKey => false,
+        }
     }
 
     pub fn options(&self) -> CommandOptions {
@@ -156,21 +166,20 @@ impl Runner {
 
     pub fn read_clocks(&mut self) {
         self.cached.now = self.dispatcher.now();
-        self.meter.set_time(self.cached.now.boot_ns);
+        self.recorder.set_time(self.cached.now.boot_ns);
     }
 
-    /// Writes and counts the error of a command that had begun.
-    pub fn fail(&self, entry: &CommandEntry, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
-        let mark = out.len();
-        rejection.write(args, out);
-        self.meter.answered(entry.index, &out.as_slice()[mark..]);
+    /// Records a command that has run. The caller must hold no partition's lock.
+    pub fn complete(&mut self, done: Completion<'_>) {
+        self.recorder.complete(&self.session, done);
+        self.recorder.show();
     }
 
     /// Writes and counts an error that dispatch itself found, before the command began.
     pub fn write_error(&self, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
         let mark = out.len();
         rejection.write(args, out);
-        self.meter.error(&out.as_slice()[mark + 1..]);
+        self.recorder.count_refusal(&out.as_slice()[mark..]);
     }
 
     /// Removes the output from `mark` on if CLIENT REPLY turned replies off.
@@ -192,5 +201,15 @@ impl Runner {
             && (writes || !self.session.readonly)
             && self.cached.map.has_own_slots(partition);
         if is_confined { self.session.port } else { PortKind::Client }
+    }
+}
+
+/// Whether other clients may learn from a command that the writes before it were made, as from a push to a queue.
+#[inline]
+fn can_announce(entry: &CommandEntry) -> bool {
+    match entry.spec.family {
+        Family::List | Family::Stream | Family::Set | Family::SortedSet | Family::Geo => entry.is_write(),
+        Family::Scripting | Family::Transactions => true,
+        _ => false,
     }
 }

@@ -5,11 +5,12 @@
 //! GET a, MULTI, INCR b, INCR c, EXEC, GET b --> one sub-batch: GET | INCR INCR | GET --> one entry of the log
 //! ```
 //! In a pipeline, each EXEC would otherwise wait for its own replication round. The sub-batch is applied atomically, so
-//! no transaction in it is torn apart. If it is refused as a whole, its pieces are delivered one after the other.
+//! no transaction in it is torn apart. If it is refused as a whole, its segments are delivered one after the other.
 
 use super::queue::{QueuedWork, Transaction};
 use crate::executor::ClientExecutor;
 use crate::executor::pending::ReplyPart;
+use crate::executor::recorder::{Completion, Took};
 use larder_base::ids::PartitionId;
 use larder_dispatch::local_check::check_local;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
@@ -57,7 +58,7 @@ impl ClientExecutor {
         let mut budget = ReplyBudget::new(guard.reply_bytes_max());
         for (queued, args) in transaction.iter() {
             let (entry, spec, seed) = (queued.entry, queued.spec(self.runner.session.port), self.runner.rng.next_u64());
-            self.runner.meter.begin(entry);
+            self.runner.recorder.begin(entry);
             let Some(handler) = spec.handler.data() else { continue };
             let mark = out.len();
             let limit = match transaction.writes {
@@ -72,11 +73,8 @@ impl ClientExecutor {
                 out.truncate(start);
                 return false;
             }
-            self.runner.log_timed_command(execution.slow_us, entry, args, out.len() - mark);
-            self.runner.meter.add(execution.outcome);
-            if execution.outcome.failed {
-                self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
-            }
+            let done = Completion::new(entry, args, &out.as_slice()[mark..], Took::here(execution.slow_us));
+            self.runner.recorder.complete(&self.runner.session, Completion { outcome: execution.outcome, ..done });
         }
         true
     }
@@ -89,7 +87,7 @@ impl ClientExecutor {
             && self.watches.all.is_empty()
             && self.runner.session.tracked.is_none()
             && self.runner.session.reply_mode.is_on()
-            && !self.runner.logging.each
+            && !self.runner.recorder.inspects_each()
             && self.check_queued(transaction).is_ok()
     }
 
@@ -127,7 +125,7 @@ impl ClientExecutor {
         let (options, slot) = (self.runner.options(), transaction.place.map_or(0, |place| place.slot));
         let mut part = ReplyPart::First(transaction.len());
         for (entry, args) in transaction.commands() {
-            self.runner.meter.begin(entry);
+            self.runner.recorder.begin(entry);
             self.outstanding.pending.push(id, (slot, entry, args), options, out, part);
             part = ReplyPart::Next;
         }

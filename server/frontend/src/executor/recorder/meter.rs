@@ -26,12 +26,15 @@ impl Meter {
         Self { stats, run: None, calls: 0, ran: RunOutcome::default(), clock, started_ns: 0, now_ns: None, rest_ns: 0 }
     }
 
-    /// Supplies the current time, which saves the next command a clock read.
+    #[inline]
+    pub fn stats(&self) -> &Stats {
+        &self.stats
+    }
+
     pub fn set_time(&mut self, boot_ns: u64) {
         self.now_ns = Some(boot_ns).filter(|_| self.run.is_none());
     }
 
-    /// Counts a command that begins.
     #[inline(always)]
     pub fn begin(&mut self, entry: &CommandEntry) {
         if self.run != Some(entry.index) {
@@ -43,26 +46,15 @@ impl Meter {
         self.calls += 1;
     }
 
-    /// Uncounts the last command, which will be retried.
     pub fn take_back(&mut self) {
         self.calls = self.calls.saturating_sub(1);
     }
 
-    /// Adds the lookups and changes of the command that began last.
+    #[inline]
     pub fn add(&mut self, ran: RunOutcome) {
         self.ran += ran;
     }
 
-    /// Like [`Self::add`], and counts `reply` to the command at `index` if it is an error.
-    #[inline]
-    pub fn add_reply(&mut self, index: usize, ran: RunOutcome, reply: &[u8]) {
-        self.add(ran);
-        if ran.failed {
-            self.answered(index, reply);
-        }
-    }
-
-    /// Reports the lookups and changes.
     pub fn publish(&mut self) {
         std::mem::take(&mut self.ran).count_into(&self.stats);
     }
@@ -74,23 +66,6 @@ impl Meter {
         counters.times.correct(us * 1000);
     }
 
-    /// Counts an error if `reply`, the encoded reply to the command at `index`, is one. Errors are rare enough to be
-    /// counted one by one.
-    pub fn answered(&self, index: usize, reply: &[u8]) {
-        answered(&self.stats, index, reply);
-    }
-
-    /// Counts a command that a gate refused.
-    pub fn reject(&self, entry: &CommandEntry) {
-        self.stats.command(entry.index).rejected_calls.add(1);
-    }
-
-    /// Counts an error reply by its first word.
-    pub fn error(&self, text: &[u8]) {
-        error(&self.stats, text);
-    }
-
-    /// Reports the counts, at the end of a batch or before a wait: waiting is not work.
     pub fn stop(&mut self) {
         self.now_ns = None;
         if self.run.is_some() {
@@ -114,14 +89,18 @@ impl Meter {
     }
 }
 
-/// See [`Meter::answered`].
-pub(super) fn answered(stats: &Stats, index: usize, reply: &[u8]) {
+/// Counts `reply`, the encoded reply to the command at `index` of the table, if it is an error. Errors are rare enough
+/// to be counted one by one.
+#[inline]
+pub fn count_if_error(stats: &Stats, index: usize, reply: &[u8]) {
     if let [b'-', text @ ..] = reply {
         stats.command(index).failed_calls.add(1);
-        error(stats, text);
+        count_error(stats, text);
     }
 }
 
-fn error(stats: &Stats, text: &[u8]) {
+/// Counts an error by its first word.
+#[cold]
+pub(super) fn count_error(stats: &Stats, text: &[u8]) {
     stats.error(&String::from_utf8_lossy(text.split(|byte| *byte == b' ').next().unwrap_or_default()));
 }
