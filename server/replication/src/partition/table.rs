@@ -22,6 +22,7 @@ pub struct PartitionTable {
     /// one.
     lists: Vec<OnceLock<Partitions>>,
     added: AtomicUsize,
+    bytes_bound: Arc<AtomicUsize>,
     /// What a new partition is given. Also serializes growth.
     settings: Mutex<BTreeMap<&'static str, Setting>>,
 }
@@ -29,9 +30,14 @@ pub struct PartitionTable {
 impl PartitionTable {
     pub fn new(initial: impl Into<Partitions>) -> Arc<Self> {
         let initial = initial.into();
-        initial.iter().for_each(|partition| partition.set_siblings(&initial));
+        let bytes_bound = Arc::default();
+        for partition in initial.iter() {
+            partition.set_siblings(&initial);
+            partition.footprint.count_in(&bytes_bound);
+        }
         Arc::new(Self {
             initial,
+            bytes_bound,
             lists: vec![OnceLock::new(); usize::from(ADDED_PARTITIONS_MAX) + 1],
             ..Self::default()
         })
@@ -40,6 +46,12 @@ impl PartitionTable {
     /// The partitions that the cluster was founded with. Only these can be merged into the first.
     pub fn initial(&self) -> &[Arc<Partition>] {
         &self.initial
+    }
+
+    /// An upper bound of what the data and the logs of all partitions count against `maxmemory`.
+    #[inline]
+    pub(crate) fn bytes_bound(&self) -> usize {
+        self.bytes_bound.load(Ordering::Relaxed)
     }
 
     /// The most partitions that the cluster can have.
@@ -64,6 +76,7 @@ impl PartitionTable {
             let settings = self.settings.lock();
             let new = (self.len()..count.min(self.capacity())).map(|index| {
                 let partition = self.initial[0].another(PartitionId(index as u16));
+                partition.footprint.count_in(&self.bytes_bound);
                 settings.values().for_each(|apply| apply(&mut partition.lock()));
                 Arc::new(partition)
             });

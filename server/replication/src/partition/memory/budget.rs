@@ -290,7 +290,21 @@ impl MemoryBudget {
     /// The bytes that this node lacks for its reserve and the largest waiting entry.
     #[inline]
     pub(in crate::partition) fn shortfall_bytes(&self) -> usize {
-        self.room().map_or(0, |room| room.shortfall())
+        if self.spare_bytes() > 0 { 0 } else { self.room().map_or(0, |room| room.shortfall()) }
+    }
+
+    /// A lower bound of this node's room beyond its reserve and the largest waiting entry. Unlike [`Self::room`] it
+    /// visits no partition, so it answers most questions while the node is not full.
+    #[inline]
+    pub(super) fn spare_bytes(&self) -> usize {
+        let (limit, load) = (self.limit_bytes(), |bytes: &AtomicUsize| bytes.load(Ordering::Relaxed));
+        if limit == 0 {
+            return usize::MAX;
+        }
+        let stored = self.partitions.bytes_bound() + self.compressor.memory_bytes();
+        let lasting = load(&self.overhead_bytes) + self.fragmentation.bytes();
+        let buffers = load(&self.clients_bytes) + load(&self.messages_bytes);
+        limit.saturating_sub(stored + lasting + buffers + reserve_of(limit, false) + self.demand_bytes())
     }
 
     /// Whether a replica that is being loaded, and has `bytes` so far, must compress its values. They may all belong

@@ -267,3 +267,22 @@ fn a_partition_that_has_grown_waits_for_a_stale_one_that_has_shrunk() {
     all[1].footprint.set(2, 28 * MIB);
     assert_eq!(waits(0), [false, false], "there is room");
 }
+
+#[test]
+fn spare_bytes_never_exceed_the_room_and_stay_close_to_it() {
+    let (leader, mut random) = (Leader::new(64, 0), larder_base::random::SplitMix::new(1));
+    let (budget, all) = (&leader.budget, leader.budget.partitions.grow_to(4));
+    for index in 1..20_000 {
+        let footprint = &all[random.below(all.len())].footprint;
+        match random.below(5) {
+            0 => footprint.set(index, random.below(24 * MIB)),
+            1 => footprint.set(index, (footprint.data_bytes() + random.below(40_000)).saturating_sub(20_000)),
+            2 => footprint.set_log_bytes_max(random.below(MIB / 4)),
+            3 => footprint.log_bytes.store(random.below(MIB), Ordering::Relaxed),
+            _ => budget.set_overhead_bytes(random.below(4 * MIB)),
+        }
+        let room = budget.room().unwrap();
+        let exact = room.free.saturating_sub_unsigned(room.reserve).max(0) as usize;
+        assert!((exact.saturating_sub(2 * MIB)..=exact).contains(&budget.spare_bytes()), "{index}: {room:?}");
+    }
+}

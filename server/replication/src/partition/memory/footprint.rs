@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 /// For how many entries the size of the data is remembered.
 const HISTORY: usize = 64;
+/// The bound of a replica's data is a multiple of this, so that the node's total changes rarely.
+const BOUND_STEP: usize = 16 * 1024;
 /// In place of a log index: the replica has no items.
 pub(super) const NO_ITEMS: u64 = 0;
 /// In place of a log index: the items are not those of any entry, as in a merge or before a resync.
@@ -16,6 +18,10 @@ const UNSETTLED: u64 = u64::MAX;
 #[derive(Default)]
 pub(crate) struct Footprint {
     data_bytes: AtomicUsize,
+    /// At least `data_bytes`, and at most two steps more.
+    data_bound: AtomicUsize,
+    /// That and `log_bytes_max`, as counted in [`PartitionTable::bytes_bound`](crate::partition::PartitionTable).
+    bound: Mutex<Option<Charge>>,
     pre_image_bytes: AtomicUsize,
     /// The last entry that the data contains.
     index: AtomicU64,
@@ -25,7 +31,7 @@ pub(crate) struct Footprint {
     /// The group's log updates this counter.
     pub log_bytes: Arc<AtomicUsize>,
     /// The size at which the log is compacted, unless another replica needs it.
-    pub log_bytes_max: AtomicUsize,
+    log_bytes_max: AtomicUsize,
     /// The bytes of the log beyond that which are retained for replicas that are catching up, and for absent ones.
     pub catch_up_bytes: AtomicUsize,
     pub absent_bytes: AtomicUsize,
@@ -56,7 +62,35 @@ impl Footprint {
         let keyspace = &mut state.keyspace;
         let pre_image_bytes = if keyspace.has_open_snapshot() { keyspace.snapshot_reader_bytes() } else { 0 };
         self.pre_image_bytes.store(pre_image_bytes, Relaxed);
-        self.data_bytes.store(keyspace.measure() - pre_image_bytes, Relaxed);
+        self.set_data_bytes(keyspace.measure() - pre_image_bytes);
+    }
+
+    #[inline]
+    fn set_data_bytes(&self, bytes: usize) {
+        if self.data_bound.load(Relaxed).wrapping_sub(bytes) > 2 * BOUND_STEP {
+            self.data_bound.store(bytes.next_multiple_of(BOUND_STEP), Relaxed);
+            self.update_bound();
+        }
+        self.data_bytes.store(bytes, Relaxed);
+    }
+
+    pub fn set_log_bytes_max(&self, bytes: usize) {
+        if self.log_bytes_max.swap(bytes, Relaxed) != bytes {
+            self.update_bound();
+        }
+    }
+
+    /// From now on, `total` includes an upper bound of what this replica is charged.
+    pub fn count_in(&self, total: &Arc<AtomicUsize>) {
+        *self.bound.lock() = Some(Charge::to(total));
+        self.update_bound();
+    }
+
+    #[cold]
+    fn update_bound(&self) {
+        if let Some(charge) = &mut *self.bound.lock() {
+            charge.set(self.data_bound.load(Relaxed) + self.log_bytes_max.load(Relaxed));
+        }
     }
 
     #[inline]
@@ -75,7 +109,7 @@ impl Footprint {
     #[cfg(test)]
     pub(super) fn set(&self, index: u64, data_bytes: usize) {
         self.advance(index);
-        self.data_bytes.store(data_bytes, Relaxed);
+        self.set_data_bytes(data_bytes);
     }
 
     #[inline]

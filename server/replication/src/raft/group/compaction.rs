@@ -50,7 +50,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub(super) async fn compact_log(&self) {
         let (footprint, bytes_max) =
             (&self.partition.footprint, self.host.budget.log_bytes_max(self.partition.memory_bytes()));
-        footprint.log_bytes_max.store(bytes_max, Relaxed);
+        footprint.set_log_bytes_max(bytes_max);
         if self.log.bytes() <= bytes_max {
             footprint.catch_up_bytes.store(0, Relaxed);
             footprint.absent_bytes.store(0, Relaxed);
