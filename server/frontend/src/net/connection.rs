@@ -415,12 +415,13 @@ impl Connection {
                     buffers = self.connection_io.buffers.take().ok_or(End::Lost)?;
                 }
             }
-            buffers.input.advance(consumed);
             // Buffers are kept only if they hold further input, also while a command waits.
-            let rest = buffers.input.len();
-            match rest {
-                0 => buffers.give_back(),
-                _ => self.connection_io.buffers = Some(buffers),
+            let rest = buffers.input.len() - consumed;
+            if rest == 0 {
+                buffers.give_back();
+            } else {
+                buffers.input.advance(consumed);
+                self.connection_io.buffers = Some(buffers);
             }
             if self.executor.is_parked() {
                 self.wait(stream).await?;

@@ -98,9 +98,15 @@ impl ConnectionIo {
 
     /// Like `read`, but returns `None` when another client opens this one's inbox to redirect its invalidations there.
     pub async fn read_while_no_inbox(&mut self, stream: &mut Socket, missing: usize) -> Option<io::Result<usize>> {
-        poll_fn(|context| match self.poll_read(stream, missing, context) {
-            Poll::Pending if self.client.inbox().is_some() => Poll::Ready(None),
-            read => read.map(Some),
+        let mut is_woken = false;
+        poll_fn(|context| {
+            // An idle connection is nearly always woken by input, so it need not ask twice.
+            let expects_input = std::mem::replace(&mut is_woken, true) && self.buffers.is_none();
+            let poll = if expects_input { Self::poll_read_into_buffers } else { Self::poll_read };
+            match poll(self, stream, missing, context) {
+                Poll::Pending if self.client.inbox().is_some() => Poll::Ready(None),
+                read => read.map(Some),
+            }
         })
         .await
     }
@@ -362,6 +368,15 @@ impl ConnectionIo {
             self.buffers = self.buffers.take().map(|buffers| buffers.shrunk_to_content(missing, self.read_size));
             return Poll::Pending;
         }
+        self.poll_read_into_buffers(stream, missing, context)
+    }
+
+    fn poll_read_into_buffers(
+        &mut self,
+        stream: &mut Socket,
+        missing: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         let mut buffers =
             self.buffers.take().unwrap_or_else(if self.was_long { Buffers::take_long } else { Buffers::take });
         buffers.reserve(missing, self.read_size);

@@ -39,8 +39,9 @@ impl Meter {
     pub fn begin(&mut self, entry: &CommandEntry) {
         if self.run != Some(entry.index) {
             let now_ns = self.now_ns.take().unwrap_or_else(self.clock);
-            self.finish_run(now_ns);
-            self.run = Some(entry.index);
+            if let Some(index) = self.run.replace(entry.index) {
+                self.finish_run(index, now_ns);
+            }
             self.started_ns = now_ns;
         }
         self.calls += 1;
@@ -68,18 +69,16 @@ impl Meter {
 
     pub fn stop(&mut self) {
         self.now_ns = None;
-        if self.run.is_some() {
-            self.finish_run((self.clock)());
-            self.run = None;
+        if let Some(index) = self.run.take() {
+            self.finish_run(index, (self.clock)());
         }
         self.publish();
     }
 
-    fn finish_run(&mut self, now_ns: u64) {
-        let Some(index) = self.run else { return };
+    fn finish_run(&mut self, index: usize, now_ns: u64) {
         let counters = self.stats.command(index);
         let took_ns = now_ns.saturating_sub(self.started_ns);
-        counters.times.add(took_ns / self.calls.max(1), self.calls);
+        counters.times.add(if self.calls > 1 { took_ns / self.calls } else { took_ns }, self.calls);
         self.rest_ns += took_ns;
         counters.calls.add(self.calls);
         counters.microseconds.add(self.rest_ns / 1000);
