@@ -146,3 +146,66 @@ fn a_node_without_a_replica_reads_in_its_zone() {
         });
     }
 }
+
+/// Sends commands without waiting for their replies.
+fn send(client: &mut Client, lines: &[impl AsRef<str>]) {
+    for line in lines {
+        client.queue(&line.as_ref().split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+    client.flush().unwrap();
+}
+
+#[test]
+fn reads_behind_a_write_are_not_forwarded_with_it() {
+    let (cluster, mut leader, follower) = one_log(&["--read-lease-max-latency", "50"]);
+    leader.words("MSET b 2 c 3").unwrap();
+    let table: [(&str, &[&str], u64); 5] = [
+        ("QUEUES", &["SET w #", "GET a", "GET b", "STRLEN c"], 1),
+        ("QUEUES", &["SET w #", "GET w", "GET a", "GET b"], 2),
+        ("QUEUES", &["SET w #", "GET a", "SET v #", "GET b"], 3),
+        ("STRICT", &["MULTI", "SET w #", "EXEC", "GET a", "GET b"], 1),
+        ("PER-KEY", &["SET w #", "GET a", "GET w", "GET b", "SET v #", "GET a"], 3),
+    ];
+    let (mut client, mut number) = (cluster[follower].connect().unwrap(), 0);
+    for (order, lines, expected) in table {
+        assert_eq!(client.words(&format!("CLIENT PIPELINE-ORDER {order}")).unwrap().text(), "OK");
+        // Without a read lease, more is forwarded.
+        wait_until("only the necessary commands are forwarded", LIMIT, || {
+            let before = forwarded(&cluster[follower]);
+            number += 1;
+            send(&mut client, &Vec::from_iter(lines.iter().map(|line| line.replace('#', &number.to_string()))));
+            for line in lines {
+                let reply = client.read().unwrap();
+                match *line {
+                    "GET a" => assert_eq!(reply.text(), "1"),
+                    "GET b" => assert_eq!(reply.text(), "2"),
+                    "GET w" => assert_eq!(reply.text(), number.to_string()),
+                    _ => assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}"),
+                }
+            }
+            let count = forwarded(&cluster[follower]) - before;
+            assert!(count >= expected, "{lines:?}: {count}");
+            if count == expected { Ok(()) } else { Err(format!("{lines:?}: {count}")) }
+        });
+    }
+}
+
+/// Two clients each write a key, and read the other's behind that. If both reads overtook, neither would see the other.
+#[test]
+fn a_read_takes_effect_after_the_write_before_it() {
+    let (cluster, mut leader, follower) = one_log(&["--read-lease-max-latency", "50"]);
+    leader.words("MSET flag0 0 flag1 0").unwrap();
+    let followers = [follower, (follower + 1) % 3];
+    let mut clients = followers.map(|node| cluster[node].connect().unwrap());
+    followers.iter().for_each(|node| drop(read_locally(&cluster[*node], &["GET a"])));
+    for round in 1..300 {
+        for (own, client) in clients.iter_mut().enumerate() {
+            send(client, &[format!("SET flag{own} {round}"), format!("GET flag{}", 1 - own)]);
+        }
+        let seen = clients.each_mut().map(|client| {
+            assert_eq!(client.read().unwrap().text(), "OK");
+            client.read().unwrap().text()
+        });
+        assert!(seen.contains(&round.to_string()), "round {round}: {seen:?}");
+    }
+}

@@ -47,7 +47,7 @@ pub(super) async fn answer(
         delivered[sub_batch] = Delivery::Dirty;
         delivered[sub_batch] = read_on(executor, routed, &rest).await;
         let Runner { recorder, session, .. } = &mut executor.runner;
-        recorder.complete_sub_batch(&session.client, (sub_batch, &routed.batch), &delivered[sub_batch], &rest);
+        recorder.complete_sub_batch(&session.client, sub_batch, &routed.batch, &delivered[sub_batch], &rest);
         placeholders = rest;
     }
     executor.answer_delivered(placeholders, delivered, out).await;

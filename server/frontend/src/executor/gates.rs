@@ -36,12 +36,23 @@ pub(super) struct Candidate<'a> {
     pub spans: bool,
     /// Whether memory is full, so that its script may not store more.
     pub is_full: bool,
+    /// Whether it is a read that may run before the pending commands of its partition.
+    pub overtakes: bool,
 }
 
 impl<'a> Candidate<'a> {
     #[inline]
     pub fn new(entry: &'static CommandEntry, args: Args<'a>) -> Self {
-        Self { entry, args, key: None, keys: Keys::None, needs_several: false, spans: false, is_full: false }
+        Self {
+            entry,
+            args,
+            key: None,
+            keys: Keys::None,
+            needs_several: false,
+            spans: false,
+            is_full: false,
+            overtakes: false,
+        }
     }
 }
 

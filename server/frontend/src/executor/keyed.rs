@@ -12,7 +12,7 @@ use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_engine::client::monitors;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::invocation::{Caller, DataCommand, Invocation};
+use larder_engine::exec::invocation::{Caller, DataCommand};
 use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
@@ -23,6 +23,10 @@ use larder_replication::partition::{LockedState, Partition, PartitionGuard, Shar
 const HOLD_ARGUMENTS_MAX: usize = 128;
 /// A command that is estimated to cost no more than this is as unlikely to be slow as a GET, and is not timed.
 const UNTIMED_COST: u64 = 3000;
+
+/// A held read may find that another client is writing its key, and begin a new sub-batch. So a batch holds reads only
+/// this often, which bounds its round trips.
+const HOLDS_MAX: u32 = 2;
 
 /// A batch, and how much of it has been run.
 pub(super) struct Cursor<'a> {
@@ -37,6 +41,8 @@ struct KeyedCommand<'a> {
     entry: &'static CommandEntry,
     place: Place,
     data: DataCommand<'a>,
+    /// See [`Candidate::overtakes`].
+    overtakes: bool,
 }
 
 /// How a lock hold has ended.
@@ -108,7 +114,8 @@ impl ClientExecutor {
     ) -> Next<'a> {
         let (entry, key_hash) = (candidate.entry, candidate.key.and_then(|(_, hash)| hash.map(u64::from)));
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
-        let (mut command, options) = (KeyedCommand { entry, place, data }, self.runner.options());
+        let mut command = KeyedCommand { entry, place, data, overtakes: candidate.overtakes };
+        let options = self.runner.options();
         // Replies behind a placeholder are moved when it is filled, so they must be whole.
         out.allow_sharing(self.is_streamed && self.outstanding.pending.is_empty());
         loop {
@@ -156,7 +163,9 @@ impl ClientExecutor {
             self.runner.written.mark(id);
         }
         // Once the partition has a sub-batch, later commands join it, which keeps their order.
-        if !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id) || partition.is_absent() {
+        if !self.outstanding.pending.is_empty() && !command.overtakes && self.outstanding.pending.has(id)
+            || partition.is_absent()
+        {
             return HoldEnd::NotRun(id);
         }
         if command.entry.shares_lock
@@ -210,8 +219,8 @@ impl ClientExecutor {
             let timing = &self.runner.dispatcher.stats.timing;
             let timing = (!is_estimated || cost > UNTIMED_COST || timing.times_all()).then_some(timing);
             let (mark, total, seed) = (out.len(), out.total_len(), self.runner.rng.next_u64());
-            let invocation =
-                Invocation { may_restart_offloaded: true, ..self.runner.invocation(Caller::Connection, options, seed) };
+            let mut invocation = self.runner.invocation(Caller::Connection, options, seed);
+            invocation.may_restart_offloaded = true;
             let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
             if execution.is_abandoned && Mode::IS_SHARED {
@@ -224,12 +233,9 @@ impl ClientExecutor {
                 }
                 break;
             }
-            let done = Completion {
-                reply_bytes: out.total_len() - total,
-                outcome: execution.outcome,
-                calls: calls.as_deref().unwrap_or_default(),
-                ..Completion::new(entry, args, &out.as_slice()[mark..], Took::here(execution.slow_us))
-            };
+            let (reply_bytes, calls) = (out.total_len() - total, calls.as_deref().unwrap_or_default());
+            let done = Completion::new(entry, args, &out.as_slice()[mark..], Took::here(execution.slow_us));
+            let done = Completion { reply_bytes, outcome: execution.outcome, calls, ..done };
             self.runner.recorder.complete(&self.runner.session, done);
             self.runner.cached.now.pass(args.len());
             arguments_left = arguments_left.saturating_sub(args.len());
@@ -275,6 +281,18 @@ impl ClientExecutor {
             && !self.runner.follows_writes(entry)
     }
 
+    /// Whether the command at position `at` is a read that would join a sub-batch, but [may not have
+    /// to](super::batcher::later_reads).
+    #[inline]
+    pub(super) fn may_stay_out(&self, entry: &CommandEntry, place: Place, at: usize) -> bool {
+        let pending = &self.outstanding.pending;
+        !entry.is_write()
+            && !pending.tail.excludes(at)
+            && self.retry.holds < HOLDS_MAX
+            && !self.runner.dispatcher.partition(place.partition).is_absent()
+            && pending.has(place.partition)
+    }
+
     /// Replaces `command` by the next one of the batch, if that has the same name. It has to need nothing of what
     /// [`ClientExecutor::run`] does between the gates and the handler.
     #[inline(always)]
@@ -285,7 +303,8 @@ impl ClientExecutor {
         };
         if !std::ptr::eq(next, entry)
             || self.runner.cached.scripts_run
-            || !self.outstanding.pending.is_empty() && !self.may_pass_pending(entry)
+            || !self.outstanding.pending.is_empty()
+                && (!self.may_pass_pending(entry) || self.may_stay_out(entry, place, rest.at))
         {
             return false;
         }
@@ -304,6 +323,7 @@ impl ClientExecutor {
             && gates::admits_again(&self.gate_state(), entry, args, writes);
         if may_follow {
             rest.at += 1;
+            command.overtakes = false;
             (command.data.args, command.place, command.data.key_hash) = (args, place, hash.map(u64::from));
         }
         may_follow

@@ -19,6 +19,7 @@ mod batcher;
 mod blocking;
 mod cut_reads;
 mod gates;
+mod key_filter;
 mod keyed;
 mod outstanding;
 mod pending;
@@ -31,11 +32,12 @@ mod transaction;
 mod wait;
 mod watching;
 
+use batcher::later_reads::LaterRead;
 use batcher::{Batching, Pipeline, PipelineBatcher};
 use blocking::Parked;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use gates::Candidate;
+use gates::{Candidate, Keys};
 use keyed::Cursor;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
@@ -95,6 +97,8 @@ struct RetryState {
     busy: Option<(usize, bool)>,
     /// How often a command has waited for a tentative script.
     script_waits: u32,
+    /// How often reads were held until a sub-batch was answered.
+    holds: u32,
 }
 
 /// How a batch continues after a command.
@@ -323,7 +327,8 @@ impl ClientExecutor {
             self.runner.window.credit = None;
         }
         let client = &self.runner.session.client;
-        client.commands.fetch_add(commands as u64, Ordering::Relaxed);
+        // Only this task writes it.
+        client.commands.store(client.commands.load(Ordering::Relaxed) + commands as u64, Ordering::Relaxed);
         client.last_active_boot_ms.store(self.runner.cached.now.boot_ms(), Ordering::Relaxed);
     }
 
@@ -374,9 +379,12 @@ impl ClientExecutor {
             return next;
         }
         let has_pending = !self.outstanding.pending.is_empty();
-        let is_batched = has_pending && !self.runner.cached.map.is_single && self.would_overtake(&candidate);
-        if is_batched && self.offer_to_batcher(&candidate, rest) != Some(Batching::Write) {
-            return Next::Retry(self.prerequisite_for_order());
+        let mut is_batched = false;
+        if has_pending {
+            match self.pass_pending(&mut candidate, rest) {
+                Ok(joins_batched_writes) => is_batched = joins_batched_writes,
+                Err(prerequisite) => return Next::Retry(prerequisite),
+            }
         }
         let (in_transaction, has_following) = (self.transaction.is_some(), rest.at < rest.batch.len());
         let route = Route::of(&candidate, Situation { in_transaction, has_pending, has_following, is_batched });
@@ -386,6 +394,32 @@ impl ClientExecutor {
             self.begin_command(&candidate);
         }
         self.start(candidate, route, rest, out)
+    }
+
+    /// Decides whether a command may start while earlier ones are pending. Returns whether the batcher has taken it,
+    /// or else what it has to wait for.
+    #[inline(never)]
+    fn pass_pending(&mut self, command: &mut Candidate<'_>, rest: &Cursor<'_>) -> Result<bool, Prerequisite> {
+        if !self.runner.cached.map.is_single && self.would_overtake(command) {
+            return match self.offer_to_batcher(command, rest) {
+                Some(Batching::Write) => Ok(true),
+                _ => Err(self.prerequisite_for_order()),
+            };
+        }
+        if let (None, Keys::OnePartition(place)) = (&self.transaction, command.keys)
+            && self.may_stay_out(command.entry, place, rest.at - 1)
+        {
+            let pipeline = Pipeline { runner: &self.runner, transaction: None, rest };
+            match pipeline.place_read(command, place.partition, &self.prefetcher, &mut self.outstanding.pending) {
+                LaterRead::Joins => {}
+                LaterRead::Overtakes => command.overtakes = true,
+                LaterRead::Held => {
+                    self.retry.holds += 1;
+                    return Err(Prerequisite::Order);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Counts, samples and tracks a command that is about to run.

@@ -145,7 +145,7 @@ impl ClientExecutor {
         let mut cut = 0;
         for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(&delivered).enumerate() {
             let client = &self.runner.session.client;
-            self.runner.recorder.complete_sub_batch(client, (sub_batch, &routed.batch), delivered, &placeholders);
+            self.runner.recorder.complete_sub_batch(client, sub_batch, &routed.batch, delivered, &placeholders);
             cut += (0..routed.batch.count as usize).rev().take_while(|index| delivered.has_cut(*index)).count();
         }
         self.runner.recorder.show_delivered(&placeholders, &delivered);

@@ -1,6 +1,8 @@
 //! The commands of a batch that could not be answered at once: a sub-batch per partition, and placeholders for their
 //! replies in the output.
 
+use super::batcher::later_reads::Tail;
+use super::key_filter::KeyFilter;
 use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_dispatch::batch::EncodedBatch;
@@ -26,6 +28,8 @@ pub(super) struct PendingSubBatch {
     needs_estimate: bool,
     /// If there are transactions among its commands, or batched writes: its segments.
     pub segments: Vec<Segment>,
+    /// Built when it is first needed.
+    keys: Option<Box<KeyFilter>>,
 }
 
 /// A part of a sub-batch: one transaction, or a run of independent commands.
@@ -64,6 +68,7 @@ impl PendingSubBatch {
             scripts: false,
             needs_estimate: false,
             segments: Vec::new(),
+            keys: None,
         }
     }
 
@@ -129,6 +134,7 @@ pub(super) struct Pending {
     pub has_tentative_script: bool,
     /// Set if the last sub-batch is for [batched writes](super::batcher): the position in the batch behind them.
     pub batched_until: Option<NonZeroUsize>,
+    pub tail: Tail,
 }
 
 impl Pending {
@@ -136,10 +142,16 @@ impl Pending {
         self.sub_batches.is_empty()
     }
 
-    /// Whether there is a sub-batch for `partition`. Then all later commands for that partition have to join it, to
+    /// Whether there is a sub-batch for `partition`. Then later commands for that partition join it or wait for it, to
     /// keep their order.
     pub fn has(&self, partition: PartitionId) -> bool {
         self.sub_batches.iter().any(|sub_batch| sub_batch.partition == partition)
+    }
+
+    /// Whether a command may use a key that the sub-batch of `partition` uses.
+    pub fn may_share_keys(&mut self, partition: PartitionId, entry: &CommandEntry, args: Args<'_>) -> bool {
+        let sub_batch = self.sub_batches.iter_mut().find(|sub_batch| sub_batch.partition == partition);
+        sub_batch.is_some_and(|it| it.keys.get_or_insert_default().overlaps(&it.bytes, entry.spec, args))
     }
 
     fn add_sub_batch(&mut self, partition: PartitionId) -> usize {
@@ -164,8 +176,8 @@ impl Pending {
         }
     }
 
-    /// Appends a command to the sub-batch of its partition, or to that of the batched writes, and keeps a place for its reply. Only
-    /// a batched write may be without a partition.
+    /// Appends a command to the sub-batch of its partition, or to that of the batched writes, and keeps a place for its
+    /// reply. Only a batched write may be without a partition.
     pub fn push(
         &mut self,
         partition: Option<PartitionId>,

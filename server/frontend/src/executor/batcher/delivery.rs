@@ -1,5 +1,5 @@
-//! Sends batched reads and batched writes. A sub-batch that is refused as a whole is delivered in its segments: one with
-//! batched writes, or with transactions.
+//! Sends batched reads and batched writes. A sub-batch that is refused as a whole is delivered in its segments: one
+//! with batched writes, or with transactions.
 
 use super::PipelineBatcher;
 use crate::executor::gates::Candidate;
@@ -92,8 +92,9 @@ struct Part {
     count: usize,
 }
 
-/// Delivers the segments of a refused sub-batch, and points its reply placeholders at their outcomes. A transaction takes
-/// a round of its own; other segments share one as far as their order allows. After an outage, the later rounds fail.
+/// Delivers the segments of a refused sub-batch, and points its reply placeholders at their outcomes. A transaction
+/// takes a round of its own; other segments share one as far as their order allows. After an outage, the later rounds
+/// fail.
 pub async fn deliver_segments(
     dispatcher: &Dispatcher,
     (sub_batch, routed): (usize, &RoutedBatch),

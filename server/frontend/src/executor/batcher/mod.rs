@@ -3,15 +3,17 @@
 //! - **Batched reads.** A read of several partitions and the plain reads behind it become one validated read, so they
 //!   all see one instant.
 //! - **Batched writes.** A distributed transaction takes two rounds, and a write that must follow one in another
-//!   partition waits for a round (`pipeline-order`). Where a pipeline has several of these in a row, they and the writes
-//!   between them go into one sub-batch, which is committed as one distributed transaction.
+//!   partition waits for a round (`pipeline-order`). Where a pipeline has several of these in a row, they and the
+//!   writes between them go into one sub-batch, which is committed as one distributed transaction.
 //!
 //! ```text
 //! RPUSH a, EXPIRE a, RPUSH b, MSET c d, MULTI, SADD e, INCR f, EXEC --> PREPARE, COMMIT, APPLY
 //! ```
 //! This module looks ahead and decides. [`delivery`] sends the commands: together, or else one after the other.
+//! [`later_reads`] finds the reads that are cheaper outside of a sub-batch.
 
 pub(super) mod delivery;
+pub(super) mod later_reads;
 
 use super::gates::{Candidate, Keys};
 use super::keyed::Cursor;

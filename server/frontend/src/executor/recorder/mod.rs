@@ -229,14 +229,15 @@ impl Recorder {
     pub fn complete_sub_batch(
         &mut self,
         client: &Client,
-        (number, batch): (usize, &EncodedBatch),
+        number: usize,
+        batch: &EncodedBatch,
         delivered: &Delivery,
         placeholders: &[ReplyPlaceholder],
     ) {
         if let Delivery::Applied(replies) = delivered
             && (replies.slow.is_some() || replies.bytes.len() >= self.large_from[1])
         {
-            self.log_outliers(client, (number, batch), replies, placeholders);
+            self.log_outliers(client, number, batch, replies, placeholders);
         }
     }
 
@@ -260,7 +261,8 @@ impl Recorder {
     fn log_outliers(
         &mut self,
         client: &Client,
-        (number, batch): (usize, &EncodedBatch),
+        number: usize,
+        batch: &EncodedBatch,
         replies: &Replies,
         placeholders: &[ReplyPlaceholder],
     ) {
