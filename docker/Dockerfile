@@ -1,14 +1,15 @@
 # Larder in a small image: docker build -f docker/Dockerfile -t larder .
 FROM rust:1.95-slim-bookworm AS build
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends gcc libc6-dev \
-    && rm -rf /var/lib/apt/lists/*
+    && apt-get install -y --no-install-recommends gcc libc6-dev redis-tools \
+    && rm -rf /var/lib/apt/lists/* \
+    && rustup component add llvm-tools
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo build --release --locked -p larder \
-    && cp target/release/larder /usr/local/bin/larder
+    program=$(server/package/optimize) \
+    && cp "$program" /usr/local/bin/larder
 
 FROM debian:bookworm-slim
 # curl is for the hooks of the Helm chart and of statefulset.yaml, redis-tools for the health check `redis-cli ping`.

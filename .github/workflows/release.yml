@@ -25,19 +25,21 @@ jobs:
           - {system: linux, runner: ubuntu-24.04, native: x86_64, cross: aarch64, vendor: unknown-linux-gnu}
           - {system: macos, runner: macos-15, native: aarch64, cross: x86_64, vendor: apple-darwin}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target ${{ matrix.cross }}-${{ matrix.vendor }}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools --target ${{ matrix.cross }}-${{ matrix.vendor }}
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'
         run: test "v$(cargo pkgid --package larder | sed 's/.*[#@]//')" = "$GITHUB_REF_NAME"
       - if: matrix.system == 'linux'
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.system == 'linux'
-        run: sudo apt-get update && sudo apt-get install --yes mmdebstrap debian-archive-keyring
+        run: sudo apt-get update && sudo apt-get install --yes mmdebstrap debian-archive-keyring redis-tools
+      - if: runner.os == 'macOS'
+        run: brew install redis
       - name: Build
         run: |
           IMAGE_REPOSITORY=ghcr.io/$(tr '[:upper:]' '[:lower:]' <<<"$GITHUB_REPOSITORY") \
