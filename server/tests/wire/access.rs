@@ -218,6 +218,20 @@ fn a_change_holds_for_connections_that_are_open() {
 }
 
 #[test]
+fn a_refused_transaction_is_one_denial() {
+    for following in ["", "ping\r\n"] {
+        let node = Node::alone(&[]);
+        let (mut admin, mut wire) = (node.connect(), node.connect());
+        admin.ask(b"acl setuser u on nopass allkeys +@all -hset\r\n", b"+OK\r\n");
+        wire.ask(b"auth u x\r\nmulti\r\nset a 1\r\n", b"+OK\r\n+OK\r\n+QUEUED\r\n");
+        admin.ask(b"acl setuser u -set\r\n", b"+OK\r\n");
+        wire.send(format!("exec\r\n{following}").as_bytes());
+        assert!(wire.line().starts_with("-EXECABORT"));
+        admin.ask(b"acl log\r\n", b"*1\r\n*20\r\n$5\r\ncount\r\n:1\r\n");
+    }
+}
+
+#[test]
 fn permissions_may_depend_on_the_database() {
     let node = Node::alone(&[]);
     let mut wire = node.connect();

@@ -24,9 +24,9 @@ use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_config::PipelineOrder;
 use larder_dispatch::rejection::Rejection;
-use larder_engine::acl::Call;
 use larder_engine::acl::denials::Origin;
 use larder_engine::acl::user::DEFAULT;
+use larder_engine::acl::{Call, User};
 use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;
@@ -291,21 +291,26 @@ impl ClientExecutor {
         Ok(Self::new(Arc::clone(&self.runner.dispatcher), session))
     }
 
-    /// Checks the queued commands of a transaction again if the result may differ from when they were queued: the
-    /// user's permissions have changed, or a SELECT among them switches the database.
+    /// Checks the queued commands of a transaction again, and records a denial in the ACL log.
     pub(super) fn check_queued(&self, transaction: &Transaction) -> Result<(), Rejection> {
+        let Some((user, call)) = self.first_denied(transaction) else { return Ok(()) };
+        check(&self.runner.dispatcher, &self.runner.session, user, &call, Origin::Multi)
+    }
+
+    /// The first queued command that the user may not run now. There can be one only if the user's permissions have
+    /// changed since it was queued, or a SELECT before it switches the database.
+    pub(super) fn first_denied<'a>(&'a self, transaction: &'a Transaction) -> Option<(&'a User, Call<'a>)> {
         let session = &self.runner.session;
-        let Some(user) = session.user().filter(|_| session.is_limited) else { return Ok(()) };
+        let user = session.user().filter(|_| session.is_limited)?;
         if transaction.users_version == session.users_version && !user.is_bound_to_databases() {
-            return Ok(());
+            return None;
         }
         let mut options = self.runner.options();
-        for (entry, args) in transaction.commands() {
+        transaction.commands().find_map(|(entry, args)| {
             let call = Call { entry, args, database: options.database };
-            check(&self.runner.dispatcher, session, user, &call, Origin::Multi)?;
             options.database = selected_after(entry, args, options);
-        }
-        Ok(())
+            user.check(&call).is_err().then_some((&**user, call))
+        })
     }
 
     /// What a command needs that would overtake others. Tentative scripts on different partitions take one replication

@@ -88,7 +88,7 @@ impl ClientExecutor {
             && self.runner.session.tracked.is_none()
             && self.runner.session.reply_mode.is_on()
             && !self.runner.recorder.inspects_each()
-            && self.check_queued(transaction).is_ok()
+            && self.first_denied(transaction).is_none()
     }
 
     /// EXEC: runs the transaction at once if this node may answer locally, or else adds it to the sub-batch. Returns
