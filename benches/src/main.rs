@@ -33,7 +33,11 @@ fn main() -> ExitCode {
 fn run(command: Command, json: Option<&Path>) -> Result<(), Box<dyn Error>> {
     match command {
         Command::Plain(options) => show(&plain::compare(&options)?, json),
-        Command::Instructions(options) => show(&plain::instructions::count(&options)?, json),
+        Command::Instructions(options) => {
+            let report = plain::instructions::count(&options)?;
+            show(&report, json)?;
+            if report.regressions.is_empty() { Ok(()) } else { Err(report.regressions.join("\n").into()) }
+        }
         Command::Distributed { rounds } => show(&distributed::compare(rounds)?, json),
         Command::ScaleOut { size } => show(&scale_out::compare(size)?, json),
         Command::Hitratio(arguments) => show(&hit_ratio(&arguments)?, json),

@@ -8,7 +8,6 @@ use cluster_harness::process::{free_ports, wait_until};
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command};
 use std::time::Duration;
 
 const CONNECTIONS: usize = 50;
@@ -24,14 +23,6 @@ const WORKLOADS: [(&str, bool, usize, usize); 6] = [
     ("get of 10 keys", false, 10, 1),
     ("get of 100 keys", false, 100, 1),
 ];
-
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 /// Sends `count` keys in all, and returns the server's microseconds of CPU for each. Every key must be a hit.
 fn run((port, pid): (u16, u32), stores: bool, keys: usize, depth: usize, count: usize) -> io::Result<f64> {
@@ -70,12 +61,10 @@ fn run((port, pid): (u16, u32), stores: bool, keys: usize, depth: usize, count: 
 /// # Errors
 /// If a server cannot be measured.
 pub fn report(rounds: usize) -> io::Result<String> {
-    let (ports, machine) = (free_ports(2), Machine::here());
-    let [own, other, threads] = [ports[0], ports[1], machine.cpus as u16].map(|number| number.to_string());
-    let larder = Target::spawn_larder_with(&["--save", "", "--memcached-port", &own])?;
-    let args = ["-l", "127.0.0.1", "-p", &other, "-t", &threads, "-m", "1024", "-u", "nobody"];
-    let memcached = Process(Command::new("memcached").args(args).spawn()?);
-    let servers = [(ports[0], larder.pids[0]), (ports[1], memcached.0.id())];
+    let (port, machine) = (free_ports(1)[0], Machine::here());
+    let larder = Target::spawn_larder_with(&["--save", "", "--memcached-port", &port.to_string()])?;
+    let memcached = Target::spawn_memcached("memcached")?;
+    let servers = [(port, larder.pids[0]), (memcached.address.port(), memcached.pids[0])];
     let mut table = format!("{machine}\n\n| µs of CPU per key | Larder | memcached | ratio |\n|-|-|-|-|\n");
     servers.iter().try_for_each(|server| run(*server, true, 1, 16, KEYS).map(drop))?;
     for (name, stores, keys, depth) in WORKLOADS {

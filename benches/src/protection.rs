@@ -76,7 +76,7 @@ fn instruction_table(options: &Options) -> io::Result<String> {
             format!("{} | {:.3}", other[index].each, row.each as f64 / other[index].each as f64)
         };
         let (none, earlier) = (beside(&without), baseline.as_deref().map_or("|".into(), beside));
-        _ = writeln!(table, "| {}, pipeline {} | {} | {none} | {earlier} |", row.name, row.pipeline, row.each);
+        _ = writeln!(table, "| {} | {} | {none} | {earlier} |", row.name, row.each);
     }
     Ok(table + "\n")
 }

@@ -1,13 +1,16 @@
 //! The servers that are measured.
 
 use crate::leaders::{Shards, leaders, settled};
+use crate::machine::Machine;
 use cluster_harness::process::{
-    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, Twemproxy, late,
+    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, Twemproxy, free_ports, late,
+    wait_until,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
+use std::process::{Child, Command};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -25,7 +28,16 @@ enum Keeper {
     Cluster { nodes: Cluster, _network: Option<Network> },
     Redis { servers: Vec<RedisServer> },
     Proxy { _proxy: Twemproxy, _primaries: Vec<Target> },
+    Memcached { _process: Process },
     Nobody,
+}
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
 }
 
 /// A server or cluster that is measured.
@@ -109,6 +121,36 @@ impl Target {
             Self::of_servers("Redis Cluster", RedisServer::cluster_of(program, primaries, replicas, flags)?)?;
         target.version.push_str(" cluster");
         Ok(target)
+    }
+
+    /// Starts memcached with a thread for each CPU, and 4 GiB.
+    ///
+    /// # Errors
+    /// If it cannot be run.
+    ///
+    /// # Panics
+    /// If it does not start.
+    pub fn spawn_memcached(program: &str) -> io::Result<Self> {
+        let version = String::from_utf8_lossy(&Command::new(program).arg("-V").output()?.stdout).trim().to_owned();
+        let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
+        let (port, threads) = (address.port().to_string(), Machine::here().cpus.to_string());
+        let args = ["-l", "127.0.0.1", "-p", &port, "-t", &threads, "-m", "4096", "-u", "nobody"];
+        let process = Process(Command::new(program).args(args).spawn()?);
+        wait_until("memcached listens", START_LIMIT, || TcpStream::connect(address));
+        let (pids, keeper) = (vec![process.0.id()], Keeper::Memcached { _process: process });
+        Ok(Self {
+            name: "memcached".into(),
+            version,
+            address,
+            shards: vec![(address, None)],
+            pids,
+            security: None,
+            keeper,
+        })
+    }
+
+    pub fn is_memcached(&self) -> bool {
+        matches!(self.keeper, Keeper::Memcached { .. })
     }
 
     /// Starts twemproxy in front of `primaries`.
@@ -244,7 +286,9 @@ impl Target {
         match &self.keeper {
             Keeper::Cluster { nodes, .. } => nodes.addresses(),
             Keeper::Redis { servers } => servers.iter().map(RedisServer::address).collect(),
-            Keeper::Larder { .. } | Keeper::Proxy { .. } | Keeper::Nobody => vec![self.address],
+            Keeper::Larder { .. } | Keeper::Proxy { .. } | Keeper::Memcached { .. } | Keeper::Nobody => {
+                vec![self.address]
+            }
         }
     }
 
@@ -275,7 +319,7 @@ impl Target {
         match &self.keeper {
             Keeper::Larder { node, .. } => vec![node],
             Keeper::Cluster { nodes, .. } => (0..nodes.len()).map(|number| &nodes[number]).collect(),
-            Keeper::Redis { .. } | Keeper::Proxy { .. } | Keeper::Nobody => Vec::new(),
+            Keeper::Redis { .. } | Keeper::Proxy { .. } | Keeper::Memcached { .. } | Keeper::Nobody => Vec::new(),
         }
     }
 

@@ -97,33 +97,46 @@ pub fn run_at_rate(plan: &Plan, rate: u64) -> io::Result<Outcome> {
     }
 }
 
-/// Runs `plan` in waves: each connection sends a pipeline, and the next wave follows `pause` after the last reply. So
-/// the server's run queue empties between waves, however slow it is.
-///
-/// # Errors
-/// As [`run`].
-pub fn run_in_waves(plan: &Plan, pause: Duration) -> io::Result<()> {
-    let mut connections = (0..plan.connections).map(|number| open(plan, 0, number)).collect::<io::Result<Vec<_>>>()?;
-    let mut to_send = plan.operations;
-    while to_send > 0 {
-        let begun = Instant::now();
-        for connection in &mut connections {
-            let count = to_send.min(plan.pipeline as u64);
-            to_send -= count;
-            connection.send(count, begun)?;
-        }
-        for connection in &mut connections {
-            while !connection.is_idle() {
-                let silence = SILENCE_MAX.try_into().map_err(io::Error::other)?;
-                if poll(&mut [PollFd::new(connection.socket(), PollFlags::IN)], Some(&silence))? == 0 {
-                    return Err(no_reply());
-                }
-                connection.receive()?;
-            }
-        }
-        std::thread::sleep(pause);
+/// Connections that work in waves: each sends a pipeline, and the next wave follows the last reply. So a server sees
+/// the same batches however slow it is.
+pub struct Waves {
+    connections: Vec<Connection>,
+    pipeline: u64,
+}
+
+impl Waves {
+    /// # Errors
+    /// If a connection fails.
+    pub fn open(plan: &Plan) -> io::Result<Self> {
+        let connections = (0..plan.connections).map(|number| open(plan, 0, number)).collect::<io::Result<_>>()?;
+        Ok(Self { connections, pipeline: plan.pipeline as u64 })
     }
-    Ok(())
+
+    /// Sends so many operations, and calls `after_wave` after each wave.
+    ///
+    /// # Errors
+    /// As [`run`].
+    pub fn run(&mut self, mut operations: u64, mut after_wave: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+        let silence = SILENCE_MAX.try_into().map_err(io::Error::other)?;
+        while operations > 0 {
+            let begun = Instant::now();
+            for connection in &mut self.connections {
+                let count = operations.min(self.pipeline);
+                operations -= count;
+                connection.send(count, begun)?;
+            }
+            for connection in &mut self.connections {
+                while !connection.is_idle() {
+                    if poll(&mut [PollFd::new(connection.socket(), PollFlags::IN)], Some(&silence))? == 0 {
+                        return Err(no_reply());
+                    }
+                    connection.receive()?;
+                }
+            }
+            after_wave()?;
+        }
+        Ok(())
+    }
 }
 
 /// Opens the plan's connection `number`, which draws keys like the one with the number `first + number`.

@@ -1,4 +1,4 @@
-//! Counts replies without decoding them.
+//! Counts replies without decoding them: those of RESP, and memcached's to a `get` of one key and to `set`.
 
 use std::io::{self, ErrorKind};
 
@@ -73,6 +73,7 @@ impl Replies {
             };
             match follows {
                 Follows::Bytes(length) => self.skip = length + 2,
+                Follows::Value(length) => (self.skip, self.elements) = (length + 2, 2),
                 // The elements are counted in place of the array.
                 Follows::Elements(count @ 1..) => self.elements = self.elements.saturating_sub(1) + count,
                 Follows::Elements(_) | Follows::Nothing => replies += self.end(),
@@ -101,6 +102,8 @@ enum Follows {
     Nothing,
     /// A bulk string.
     Bytes(usize),
+    /// A value of memcached, and the line `END`.
+    Value(usize),
     /// This many elements.
     Elements(u64),
 }
@@ -114,8 +117,18 @@ fn follows(line: &[u8]) -> io::Result<Follows> {
         Some(b'$') => Ok(Follows::Bytes(number as usize)),
         Some(b'*') => Ok(Follows::Elements(number)),
         Some(b'-') => Err(io::Error::other(String::from_utf8_lossy(line).trim().to_owned())),
-        _ => Err(io::Error::new(ErrorKind::InvalidData, format!("no reply: {:?}", String::from_utf8_lossy(line)))),
+        _ => follows_in_memcached(line).ok_or_else(|| {
+            io::Error::new(ErrorKind::InvalidData, format!("no reply: {:?}", String::from_utf8_lossy(line)))
+        }),
     }
+}
+
+fn follows_in_memcached(line: &[u8]) -> Option<Follows> {
+    if let b"END\r\n" | b"STORED\r\n" = line {
+        return Some(Follows::Nothing);
+    }
+    let header = std::str::from_utf8(line.strip_prefix(b"VALUE ")?).ok()?;
+    header.trim_end().rsplit(' ').next()?.parse().ok().map(Follows::Value)
 }
 
 #[cfg(test)]
@@ -143,5 +156,15 @@ mod tests {
         tolerant.tolerate_errors();
         assert_eq!(tolerant.count(b"+OK\r\n-OOM").unwrap() + tolerant.count(b" no\r\n$2\r\nab\r\n").unwrap(), 3);
         assert_eq!((tolerant.errors(), tolerant.first_error().map(|error| &error[..1])), (1, Some("-")));
+    }
+
+    #[test]
+    fn memcached_replies_are_counted_wherever_they_are_cut() {
+        let bytes = b"STORED\r\nVALUE key:1 0 5\r\nEND\r\n\r\nEND\r\nEND\r\n";
+        for step in 1..=bytes.len() {
+            let mut replies = Replies::default();
+            assert_eq!(bytes.chunks(step).map(|part| replies.count(part).unwrap()).sum::<u64>(), 3, "{step}");
+        }
+        assert!(Replies::default().count(b"SERVER_ERROR out of memory\r\n").is_err());
     }
 }

@@ -38,6 +38,8 @@ pub struct Requests {
     pub value_bytes: usize,
     /// Whether SET gives each item a time to live; each is random.
     expiring: bool,
+    /// Whether GET and SET are sent in memcached's text protocol.
+    is_memcached: bool,
     /// An inline command that each connection sends before all others.
     pub greeting: Option<&'static str>,
     /// The next key of [`Mix::Fill`] for all connections together.
@@ -48,7 +50,16 @@ pub struct Requests {
 impl Requests {
     /// Commands on `keys` keys.
     pub fn new(mix: Mix, keys: u32, value_bytes: usize) -> Self {
-        Self { mix, keys, value_bytes, expiring: false, greeting: None, next: Arc::default(), template: Arc::default() }
+        Self {
+            mix,
+            keys,
+            value_bytes,
+            expiring: false,
+            is_memcached: false,
+            greeting: None,
+            next: Arc::default(),
+            template: Arc::default(),
+        }
     }
 
     /// Operations that consist of these commands, given by their words. Each run of `#` stands for a number below
@@ -69,6 +80,11 @@ impl Requests {
         Self { expiring, ..self }
     }
 
+    /// Sends GET and SET in memcached's text protocol, if `is_memcached`. They have no time to live then.
+    pub fn for_memcached(self, is_memcached: bool) -> Self {
+        Self { is_memcached, expiring: self.expiring && !is_memcached, ..self }
+    }
+
     /// Makes each connection start with a command, whose arguments are separated by spaces.
     pub fn after(self, greeting: Option<&'static str>) -> Self {
         Self { greeting, ..self }
@@ -85,6 +101,10 @@ impl Requests {
         };
         let length = self.value_bytes;
         let set = format!("*{count}\r\n$3\r\nSET\r\n${KEY_BYTES}\r\nkey:{key}\r\n${length}\r\n{value}\r\n{ttl}");
+        let (get, set) = match self.is_memcached {
+            true => (format!("get key:{key}\r\n"), format!("set key:{key} 0 0 {length}\r\n{value}\r\n")),
+            false => (get, set),
+        };
         let digits_at = |template: &str| template.find(&key).unwrap_or(0);
         ConnectionRequests {
             mix: self.mix,

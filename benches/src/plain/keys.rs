@@ -1,7 +1,7 @@
 //! Stores the keys that workloads read. It needs only SET, and follows a target's shards, so it also works through a
 //! proxy and on a Redis Cluster.
 
-use crate::generator::key_name;
+use crate::generator::{self, Mix, Plan, Requests, key_name};
 use crate::leaders::Shards;
 use crate::target::Target;
 use cluster_harness::process::{Client, Value};
@@ -34,6 +34,12 @@ pub fn below(shards: &Shards, end: u32) -> Shards {
 
 /// Stores `keys` ordinary keys.
 pub fn store(target: &Target, keys: u32, value_bytes: usize) -> io::Result<()> {
+    if target.is_memcached() {
+        let (shards, requests) =
+            (target.shards.clone(), Requests::new(Mix::Fill, keys, value_bytes).for_memcached(true));
+        let plan = Plan { shards, connections: 1, pipeline: 16, operations: keys.into(), requests, security: None };
+        return generator::run(&plan).map(drop);
+    }
     store_as(target, keys, value_bytes, |key| vec![key_name(key)])
 }
 

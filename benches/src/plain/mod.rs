@@ -81,7 +81,8 @@ pub struct Options {
     /// A running node or cluster instead of a new one; it is filled and overwritten
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["nodes", "partitions", "cores", "tls", "log", "flags"])]
     larder: Option<String>,
-    /// A server to compare with, such as valkey-server, or a running one, which is overwritten; may be repeated
+    /// A server to compare with, such as valkey-server or memcached, or a running one, which is overwritten; may be
+    /// repeated
     #[arg(long = "peer", value_name = "PROGRAM|IP:PORT", default_value = "redis-server")]
     peers: Vec<String>,
     /// Without peers
@@ -126,6 +127,14 @@ pub fn compare(options: &Options) -> io::Result<Report> {
     }
     if options.route == Route::Forwarded && (options.baseline.is_some() || options.per_node) {
         return Err(io::Error::other("--route forwarded takes neither --baseline nor --per-node"));
+    }
+    let is_simple = options.nodes == [1] && options.route == Route::Plain && !options.tls && !options.log;
+    if options.peers.iter().any(|peer| peer.ends_with("memcached"))
+        && !(is_simple && workloads.iter().all(|workload| workload.suits_memcached()))
+    {
+        return Err(io::Error::other(
+            "memcached is a peer only of one plain node, for the suite strings or its rows in scaling",
+        ));
     }
     if options.route != Route::Plain {
         workloads = workloads.into_iter().map(Workload::in_one_slot).collect();

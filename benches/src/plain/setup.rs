@@ -148,6 +148,9 @@ impl Setup {
         if let Ok(address) = peer.parse() {
             return Target::running(peer, address);
         }
+        if peer.ends_with("memcached") {
+            return Target::spawn_memcached(peer);
+        }
         let tls_port = options.tls.then(|| free_ports(1)[0]);
         let mut flags = shared_flags.to_vec();
         flags.extend(tls_port.iter().flat_map(|port| ["--tls-port".into(), port.to_string()]));

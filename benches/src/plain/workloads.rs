@@ -225,6 +225,11 @@ impl Workload {
         if self.command.starts_with("MGET ") { Self { setting: Setting::Tagged, ..self } } else { self }
     }
 
+    /// Whether it has only GET and SET of stored keys, which the generator can also send to memcached.
+    pub fn suits_memcached(self) -> bool {
+        matches!(self.setting, Setting::Mix(Mix::Get | Mix::Set | Mix::NineToOne))
+    }
+
     /// Prepares `target`, and calls `execute` with the plan of one run.
     ///
     /// # Errors
@@ -268,7 +273,7 @@ impl Workload {
                 operations = u64::from(keys);
                 Requests::new(Mix::Fill, keys, value_bytes)
             }
-            Setting::Mix(mix) => Requests::new(mix, keys, value_bytes),
+            Setting::Mix(mix) => Requests::new(mix, keys, value_bytes).for_memcached(target.is_memcached()),
             Setting::Tagged => {
                 let (name, tag) = command.split_once(' ').unwrap_or_default();
                 let tagged = keys::tagged(tag);

@@ -1,5 +1,6 @@
 //! Runs nodes under callgrind, and controls it through vgdb.
 
+use super::clock::Clock;
 use cluster_harness::process::NodeSite;
 use std::io;
 use std::path::Path;
@@ -10,16 +11,19 @@ pub fn require() -> io::Result<()> {
     vgdb(&["--help"]).map(drop)
 }
 
-/// A node under callgrind with `flags`. Its profiles are `file`, followed by a dot and their number.
-pub fn site(file: &Path, flags: &[&str]) -> NodeSite {
+/// A node under callgrind, which does not count yet. Its profiles are `file`, followed by a dot and their number.
+pub fn site(file: &Path, clock: &Clock) -> NodeSite {
     let file = format!("--callgrind-out-file={}", file.display());
-    let launcher = [&["valgrind", "--tool=callgrind", &file], flags].concat().into_iter().map(String::from).collect();
-    NodeSite { launcher, ..NodeSite::default() }
+    let valgrind = ["valgrind", "--tool=callgrind", &file, "--instr-atstart=no", "--fair-sched=yes", "--vgdb-poll=500"];
+    // Leaders scan their keys for statistics every few seconds, which a short load would either miss or overrate.
+    let uncounted = ["--toggle-collect=held_wait*", "--toggle-collect=*Keyspace*::survey", "--collect-atstart=yes"];
+    let words = valgrind.into_iter().chain(uncounted).map(String::from);
+    NodeSite { launcher: clock.launcher().into_iter().chain(words).collect(), ..NodeSite::default() }
 }
 
 /// Sends a monitor command, such as `zero` or `dump`, and returns its output.
 pub fn command(pid: u32, command: &str) -> io::Result<String> {
-    // A node's timers wake it often enough to notice the command, so vgdb need not interrupt it with ptrace.
+    // A node looks at its clock often enough to notice the command, so vgdb need not interrupt it with ptrace.
     vgdb(&["--max-invoke-ms=0", &format!("--pid={pid}"), command])
 }
 

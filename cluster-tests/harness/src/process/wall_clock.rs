@@ -1,7 +1,7 @@
 //! A wall clock that tests can set for a single node: libfaketime, preloaded before the C library.
 //!
-//! Boot time, which leases use, is read from the kernel without the C library, and monotonic time is left alone. So
-//! only the wall clock jumps, as if an operator set the machine's time.
+//! Monotonic time and boot time, which leases use, are left alone. So only the wall clock jumps, as if an operator set
+//! the machine's time.
 
 use super::node::NodeSite;
 use std::fs;
