@@ -19,7 +19,7 @@ use std::process::ExitCode;
 /// Exit codes other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// It was refused, or failed.
+    /// The command was refused, or failed.
     Failed = 1,
     /// The command line is wrong, or the configuration file; also clap's code for it.
     Misconfigured = 2,

@@ -24,7 +24,7 @@ pub type Reply = std::result::Result<Value, String>;
 pub enum Error {
     /// The call may be repeated. It reconnects if necessary.
     Transient(String),
-    /// The same, but the server may have lost or changed keys, so all must be compared again. Reported once.
+    /// Like `Transient`, but the server may have lost or changed keys, so all must be compared again. Reported once.
     Reset(String),
     Fatal(String),
 }

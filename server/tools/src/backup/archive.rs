@@ -26,7 +26,7 @@ pub(super) struct ArchivedKey {
     /// memcached's flags.
     pub flags: u32,
     pub is_blessed: bool,
-    /// Its partition in a checkpoint.
+    /// The key's partition, if the file is a checkpoint.
     pub partition: Option<PartitionId>,
 }
 
@@ -50,10 +50,10 @@ pub struct Archive {
     /// The code of the function libraries.
     pub libraries: Vec<Vec<u8>>,
     pub keys: u64,
-    /// How many databases a cluster needs for it.
+    /// Number of databases that a cluster needs to restore the file.
     pub(super) databases: u64,
     pub(super) largest_payload_bytes: u64,
-    /// The partitions of a checkpoint that does not have all of its cluster's.
+    /// The partitions in the file, if it is a checkpoint that lacks some of its cluster's.
     pub only_partitions: Option<Vec<u16>>,
 }
 

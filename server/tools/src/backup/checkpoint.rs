@@ -65,7 +65,7 @@ impl Coverage {
         (*lowest, *highest) = (slot.min(*lowest), slot.max(*highest));
     }
 
-    /// The partitions whose keys the file has, unless these are all.
+    /// The partitions whose keys the file has; `None` if it has all partitions.
     pub fn only_partitions(&self, file: &CheckpointFile) -> Option<Vec<u16>> {
         let sections = file.sections();
         if sections.iter().any(|section| section.extent() == Some(Extent::All)) {

@@ -19,14 +19,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node has to report a statistic.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// All commands sent through it must be idempotent.
+/// A client that retries through failovers, so all commands sent through it must be idempotent.
 pub struct ClusterClient {
     endpoint: Endpoint,
     database: u16,
     /// The members by their ids. The client reconnects only if there are several: a single node that comes back may
     /// have other data.
     members: Vec<(String, Server)>,
-    /// The cluster-wide settings that were given, if the cluster keeps them all.
+    /// The explicitly set cluster-wide settings, used if CONFIG is disabled. `None` below their feature level.
     settings: Option<BTreeMap<String, String>>,
 }
 
@@ -79,7 +79,8 @@ impl ClusterClient {
         }
     }
 
-    /// Closes a new session unless it may be used. The address may now belong to a node of another cluster.
+    /// Whether the new session is with a known member of a multi-node cluster; closes it if not. The address may now
+    /// belong to a node of another cluster.
     fn is_at_member(&mut self) -> bool {
         let is_member =
             self.members.len() > 1 && self.members.iter().any(|it| it.0 == self.endpoint.instance().node_id);

@@ -1,8 +1,8 @@
 //! Reads the keys and functions of a cluster into an RDB file.
 //!
 //! The keys come from a snapshot. Where that is refused, as by version 0.2, they are scanned. A SCAN cursor is a slot
-//! and a position in the order of the keys' hashes. That order is the same on all replicas, and whether keys are merged
-//! or not. So a step that has failed is repeated from the same cursor at any node, and no key is missed.
+//! and a position in the order of the keys' hashes. That order is the same on all replicas, in single-partition and
+//! sharded mode. So a failed step is repeated from its cursor at any node, and no key is missed.
 
 use super::client::ClusterClient;
 use super::snapshot::dump_snapshot;
@@ -54,7 +54,7 @@ pub async fn dump_keys(
     progress: impl Fn(u64, u64),
     warn: impl FnOnce(String),
 ) -> Result<u64, ExitError> {
-    // With the keys of a standby's mirror, whatever loads the file would count as its target.
+    // Omit a mirror's own keys: any server that loaded them would be marked as that mirror's target.
     let wanted = |key: &[u8]| wanted(key) && !is_mirror_key(key);
     let total = sizes.iter().map(|(_, keys)| keys).sum();
     match dump_snapshot(client, file, &wanted, |written| progress(written, total)).await? {
@@ -108,7 +108,7 @@ async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec
     let sizes = client.pipeline(&commands).await?;
     let (mut batches, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
     for (key, size) in keys.into_iter().zip(sizes) {
-        // Without the permission to ask, keys are read one by one.
+        // If MEMORY USAGE is denied, keys are read one by one.
         let size = size.map_or(BATCH_BYTES, |size| size.as_i64().unwrap_or(0).unsigned_abs());
         match batches.last_mut() {
             Some(batch) if bytes + size <= BATCH_BYTES => {
@@ -125,8 +125,8 @@ async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec
 }
 
 async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, ExitError> {
-    // A transaction for each key would cost a round trip between nodes each. It is needed only where the expiry time
-    // changes.
+    // A transaction per key would cost a round trip between nodes, so one is used only if the two reads of the expiry
+    // time disagree, or contradict DUMP.
     let names: [&[u8]; 3] = [b"PEXPIRETIME", b"DUMP", b"PEXPIRETIME"];
     let commands: Vec<[&[u8]; 2]> = keys.iter().flat_map(|key| names.map(|name| [name, &key[..]])).collect();
     let mut replies = client.pipeline(&commands).await?.into_iter();
@@ -142,7 +142,7 @@ async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[B
                 write_item(file, key, u64::try_from(expiry).ok(), payload)?;
                 written += 1;
             }
-            // It was deleted or has expired since the scan.
+            // The key was deleted or has expired since the scan.
             (_, Some(-2)) => {}
             _ => return Err(unread(key, "DUMP or PEXPIRETIME has failed")),
         }
@@ -166,7 +166,7 @@ fn unread(key: &[u8], reason: &str) -> ExitError {
     failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
 }
 
-/// A server that loads the file would not release TTLs that an import has on hold.
+/// Writes a key with its true expiry times: a server that loads the file would not release an import's hold on them.
 pub(super) fn write_item(
     file: &mut FileWriter,
     key: &[u8],

@@ -26,7 +26,7 @@ const UNCHANGED_DEFAULT: (&[u8], &[u8]) = (b"default", b"on nopass sanitize-payl
 #[serde(default)]
 pub struct Manifest {
     format: u32,
-    /// The version of the program that wrote it, and when that began.
+    /// The version of Larder that wrote the backup, and the backup's start time.
     version: String,
     created_ms: u64,
     /// The rules of each user, as ACL LIST shows them.
@@ -44,9 +44,9 @@ pub struct Manifest {
 /// The names of the users that a restore has changed or kept, escaped.
 #[derive(Debug, Default)]
 pub struct RestoredUsers {
-    /// They existed with other rules or passwords.
+    /// Users that existed with other rules or passwords.
     pub replaced: Vec<String>,
-    /// The backup does not have them.
+    /// Existing users that the backup does not have.
     pub kept: Vec<String>,
 }
 
@@ -100,7 +100,7 @@ impl Manifest {
         file.aux_field(MANIFEST_FIELD, &json)
     }
 
-    /// Its counts, for the end of a summary.
+    /// The numbers of users, settings and search indexes, for the end of a summary.
     pub fn counts(&self) -> String {
         let counts = format!("users: {}, settings: {}", self.users.len(), self.settings.len());
         if self.indexes.is_empty() { counts } else { format!("{counts}, search indexes: {}", self.indexes.len()) }
@@ -110,7 +110,7 @@ impl Manifest {
         Indexes { all: self.indexes.clone(), ..Indexes::default() }
     }
 
-    /// Reads it from the beginning of an RDB file. `None` if the file is no backup.
+    /// Reads the manifest from the beginning of an RDB file. `None` if the file is not a backup.
     pub fn read(file: impl Read) -> Result<Option<Self>, String> {
         let Some(json) = manifest_of(file).map_err(|error| error.to_string())? else { return Ok(None) };
         let manifest: Self = serde_json::from_slice(&json).map_err(|error| format!("it is damaged: {error}"))?;
@@ -141,8 +141,8 @@ impl Manifest {
         })
     }
 
-    /// Drops the users that the cluster has, which always include `default`. Returns the names of those that differ,
-    /// escaped.
+    /// Removes from the manifest the users that the cluster already has, always including `default`. Returns the
+    /// escaped names of those whose rules differ.
     pub async fn drop_existing_users(&mut self, client: &mut ClusterClient) -> Result<Vec<String>, ExitError> {
         let mut existing = if self.users.is_empty() { BTreeMap::new() } else { users(client).await? };
         existing.entry(Text(UNCHANGED_DEFAULT.0.into())).or_insert_with(|| Text(UNCHANGED_DEFAULT.1.into()));

@@ -42,8 +42,8 @@ pub async fn check_target(client: &mut ClusterClient, archive: &Archive, existin
     Ok(())
 }
 
-/// The same for search indexes, in a cluster at `level`. One that the file has too is no obstacle: applications create
-/// theirs when they start.
+/// Like [`check_target`], for search indexes in a cluster at feature level `level`. An existing index with the same
+/// definition as in the file is allowed, since applications create their indexes at startup.
 pub async fn check_indexes(
     client: &mut ClusterClient,
     archive: &Archive,

@@ -12,7 +12,7 @@ use larder_rdb::file_writer::FileWriter;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// How many snapshots are begun. One is lost with a node, when keys are merged, and when a replica is sent.
+/// Maximum attempts. A node's loss, a switch to single-partition mode or a replica transfer ends a snapshot.
 const ATTEMPTS_MAX: usize = 20;
 /// How long checkpoints, snapshot transfers and other backups are waited for, and the pause between requests.
 const BUSY_MAX: Duration = Duration::from_secs(600);

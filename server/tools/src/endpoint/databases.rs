@@ -6,7 +6,7 @@ use super::markers::{LEASE_KEY, MARKER_KEY};
 use super::model::{Result, Scope};
 use super::{Endpoint, NO_DATABASE, select};
 
-/// How many databases are counted in a round trip: one more than the default, so that the first finds the end.
+/// Databases probed per round trip: one more than the default 16, so that one round trip usually suffices.
 const DATABASES_STEP: u16 = 17;
 
 impl Endpoint {
@@ -30,7 +30,7 @@ impl Endpoint {
         Ok(all)
     }
 
-    /// The same, without counting a mirror's own keys.
+    /// Like [`Self::databases()`], without counting a mirror's marker and lease keys.
     pub async fn databases_without_markers(&mut self) -> Result<Vec<Database>> {
         let mut all = self.databases().await?;
         let shard = self.shard_of(MARKER_KEY.as_bytes());
@@ -42,7 +42,7 @@ impl Endpoint {
         Ok(all)
     }
 
-    /// How many keys it has in the databases of a scope, whatever their prefix.
+    /// Number of keys in the databases of `scope`, ignoring its prefix.
     pub async fn key_count(&mut self, scope: &Scope) -> Result<u64> {
         let all = self.databases_without_markers().await?;
         Ok(all.iter().filter(|it| scope.database.is_none_or(|only| only == it.number)).map(|it| it.keys).sum())

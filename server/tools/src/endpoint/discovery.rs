@@ -21,9 +21,9 @@ const MEMBERS_PERIOD: Duration = Duration::from_secs(5);
 /// Connections to all primaries. They are opened and closed together.
 pub struct Session {
     pub links: Vec<Link>,
-    /// Of a Redis Cluster. Its nodes are in the order of the links.
+    /// The slot map, if the endpoint is a Redis Cluster. Its nodes are in the order of `links`.
     pub topology: Option<Topology>,
-    /// Ends when another server should be used.
+    /// A background task that ends when the session should move to another server.
     watcher: JoinSet<()>,
 }
 
@@ -39,7 +39,7 @@ pub struct Directory {
     pub primary: Arc<Primary>,
     /// The nodes of a cluster, with their ids.
     pub members: Mutex<Vec<(Address, String)>>,
-    /// Whether other primaries and nodes are looked for, and watched.
+    /// Whether to discover and watch other primaries and nodes. False for a direct endpoint.
     pub discovers: bool,
 }
 
@@ -61,7 +61,7 @@ impl Directory {
         }
         let link = match select_ok(attempts).await.map(|first| first.0) {
             Ok(link) => link,
-            // Only the operator's address may lead to another cluster.
+            // No known member answers. Only the address that the operator gave may lead to a different cluster.
             Err(_) => Link::open(self.entry().await).await?,
         };
         self.session(link).await
@@ -122,7 +122,8 @@ impl Directory {
         Ok(Session { links: try_join_all(opening).await?, topology: Some(topology), watcher: JoinSet::new() })
     }
 
-    /// A deposed primary accepts writes until a Sentinel reconfigures it.
+    /// Returns once Sentinel names another primary. Errors would not reveal a failover: a deposed primary accepts
+    /// writes until it is reconfigured.
     async fn watch_sentinel(self: Arc<Self>, address: Address) {
         while self.entry().await.address == address {
             sleep(SENTINEL_PERIOD).await;
@@ -138,7 +139,7 @@ impl Directory {
         }
     }
 
-    /// Asks a node of Larder for the others. Returns whether it is ready.
+    /// Refreshes `members` from a Larder node. Returns whether that node is ready; `None` if it cannot be asked.
     pub async fn learn_members(&self, node: &Instance) -> Option<bool> {
         let mut link = Link::open(node.server.clone()).await.ok().filter(|link| link.instance.is_same(node))?;
         let reply =

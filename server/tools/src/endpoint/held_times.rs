@@ -5,7 +5,7 @@ use larder_rdb::rewrite;
 use std::borrow::Cow;
 use std::cell::Cell;
 
-/// The true time, if this one is held.
+/// The true expiry time behind a held one; `None` if `at_ms` is not held.
 pub(crate) fn released(at_ms: u64) -> Option<u64> {
     HELD_EXPIRY_MS.contains(&at_ms).then(|| at_ms - HELD_EXPIRY_MS.start)
 }

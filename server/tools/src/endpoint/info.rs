@@ -9,7 +9,7 @@ pub struct Database {
     pub shard: usize,
     pub number: u16,
     pub keys: u64,
-    /// How many of them expire: one server may still count what another has removed.
+    /// Number of keys with a TTL. One server may still count expired keys that another has removed.
     pub expiring: u64,
 }
 
@@ -19,12 +19,12 @@ pub async fn section(connection: &mut Connection, name: &str) -> Result<String, 
     Ok(reply.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default())
 }
 
-/// The value of a field in such a text.
+/// The value of a field in INFO output.
 pub fn field<T: FromStr>(section: &str, name: &str) -> Option<T> {
     section.lines().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix(':')?.parse().ok())
 }
 
-/// The databases that such a text lists; `None` if it has no section for them.
+/// The databases listed in INFO output; `None` if it has no keyspace section.
 pub fn databases(text: &str) -> Option<Vec<Database>> {
     let line = |line: &str| {
         let (name, stats) = line.trim().strip_prefix("db")?.split_once(":keys=")?;

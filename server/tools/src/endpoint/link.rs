@@ -36,11 +36,11 @@ pub struct Instance {
     general: String,
     replication: String,
     pub node_id: String,
-    /// Of a Larder that answers LARDER CHANGES.
+    /// The cluster's identity, if the server is a Larder node that answers LARDER CHANGES.
     pub identity: Option<Identity>,
-    /// Whether it reads large values in slices.
+    /// Whether the server can return large values in slices.
     pub has_slices: bool,
-    /// When the last request that it has answered was sent.
+    /// Send time of the last request that the server answered.
     seen: Instant,
 }
 
@@ -57,7 +57,7 @@ impl Instance {
         self.field::<String>(field)?.split('.').next()?.parse().ok()
     }
 
-    /// Whether it lacks what came with Redis 7, or does not say.
+    /// Whether the server is older than Redis 7, or reports no version.
     pub fn is_before_redis_7(&self) -> bool {
         self.major_version("redis_version") < Some(7)
     }
@@ -74,20 +74,21 @@ impl Instance {
         self.replication.contains("role:slave")
     }
 
-    /// Whether it has every write that `earlier` had.
+    /// Whether this is the same process (for Larder, cluster) as `earlier`, and has lost none of its writes.
     pub fn is_same(&self, earlier: &Self) -> bool {
         match self.identity.as_ref().zip(earlier.identity.as_ref()) {
             Some((now, before)) => before.check(now).is_ok(),
             None if self.run_id() != earlier.run_id() => false,
             None if self.is_replica() || earlier.is_replica() => self.shares_history(earlier),
-            // A new second id shows that it was a replica in between.
+            // A changed `master_replid2` shows that the server was a replica in between.
             None => self
                 .field::<String>("master_replid2")
                 .is_none_or(|id| id.bytes().all(|digit| digit == b'0') || Some(id) == earlier.field("master_replid2")),
         }
     }
 
-    /// Whether it is `earlier`, or was its replica. A server that restarts from a file keeps its history, too.
+    /// Whether this server is `earlier`, or was its replica. A shared replication id does not suffice, since a server
+    /// that restarts from a file keeps it, too.
     pub fn succeeds(&self, earlier: &Self) -> bool {
         let ran_before = self.field::<u64>("uptime_in_seconds") > Some(earlier.seen.elapsed().as_secs() + 1);
         let is_another = ran_before || self.server.address != earlier.server.address && self.has_another_id(earlier);
@@ -153,7 +154,7 @@ impl Link {
         self.connection.has_failed()
     }
 
-    /// Sends a pipeline. If it `refreshes`, its end brings `instance` up to date. The link is useless after an error.
+    /// Sends a pipeline. With `refreshes`, a trailing command updates `instance`. The link is unusable after an error.
     pub async fn exchange(
         &mut self,
         mut commands: Vec<Command>,
@@ -200,7 +201,8 @@ async fn transfer(connection: &mut Connection, address: &Address, commands: &[Co
     replies.collect()
 }
 
-/// Ends when the process does not answer a second connection either. That tells a frozen server from a large value.
+/// Returns once the server fails a probe on a second connection, or after `probes` probes. Probing distinguishes a
+/// frozen server from the slow transfer of a large value.
 async fn silence(instance: &Instance, patience: Duration, probes: usize) {
     // Redis answers nobody while it runs a long command.
     let patience = if instance.is_larder() { patience } else { patience * 3 };

@@ -1,8 +1,8 @@
 //! The keys that a mirror keeps at its target. No import copies them: they would mark the cluster as that target.
 
-/// In database 0 of a target, without a TTL: says which source the keys are from.
+/// The marker key, which records the mirror's source. It is in database 0 of the target, and has no TTL.
 pub const MARKER_KEY: &str = "{larder:mirror}:source";
-/// Beside it, with a TTL, while a mirror runs.
+/// The mirror lease: a key with a TTL beside the marker, which a running mirror renews.
 pub const LEASE_KEY: &str = "{larder:mirror}:lease";
 /// Begins the temporary name under which a large value is assembled.
 pub const PART_PREFIX: &str = "larder:mirror:part:{";

@@ -37,7 +37,7 @@ pub use store::{Cursor, View};
 
 /// How long a reply may take before the server is probed. Each recent timeout adds as much again.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The same for a direct endpoint, whose callers may be unable to repeat their work.
+/// Replaces `PATIENCE` for a direct endpoint, whose callers may be unable to repeat their work.
 const DIRECT_PATIENCE: Duration = Duration::from_secs(10);
 const TIMEOUT_MEMORY: Duration = Duration::from_secs(60);
 
@@ -56,7 +56,7 @@ pub struct Endpoint {
     reported_generation: u64,
     /// Which databases exist, as far as this session has asked.
     databases: BTreeMap<u16, bool>,
-    /// When the exchanges ended that timed out in close succession.
+    /// End times of the recent exchanges that timed out.
     timeouts: Vec<Instant>,
     /// When FT._LIST was last found to be unknown.
     lacked_search: Option<Instant>,
@@ -92,7 +92,8 @@ impl Endpoint {
         Ok(Self { session: Some(session), sessions: 1, ..Self::new(directory, instances, accepts_replica) })
     }
 
-    /// One server, whatever it is a part of. Its user needs no permission beyond the commands that are sent.
+    /// Connects to one server, without discovering its cluster or Sentinel. The user needs permission only for the
+    /// commands that are sent.
     pub async fn direct(server: Server) -> Result<Self> {
         let (primary, members) = (Primary::fixed(server.clone()), Mutex::default());
         let directory = Arc::new(Directory { given: server.clone(), primary, members, discovers: false });
@@ -101,7 +102,7 @@ impl Endpoint {
         Ok(Self { session: Some(session), sessions: 1, ..Self::new(directory, instances, true) })
     }
 
-    /// Lets it continue at these nodes of a Larder, which come with their ids.
+    /// Sets the Larder nodes, with their ids, to which the endpoint may fail over.
     pub(crate) fn set_members(&self, members: Vec<(Address, String)>) {
         *self.directory.members.lock() = members;
     }
@@ -124,7 +125,7 @@ impl Endpoint {
         }
     }
 
-    /// The same servers and pin, with connections of its own.
+    /// A new endpoint for the same servers and pinned identity, with its own connections.
     pub fn another(&self) -> Self {
         let unpinned = Self::new(Arc::clone(&self.directory), self.instances.clone(), self.accepts_replica);
         Self { pin: self.pin.clone(), view: self.view, ..unpinned }
@@ -139,8 +140,8 @@ impl Endpoint {
         self.instances.iter().map(|instance| instance.server.clone()).collect()
     }
 
-    /// Makes it a source: from now on, a call fails if the servers may have lost keys. Redis counts no losses, so its
-    /// identity is that of its processes.
+    /// Pins the identity of a source: from now on, a call fails if the servers may have lost keys. Redis counts no
+    /// losses, so its identity is the run ids of its processes.
     pub async fn pin(&mut self) -> Result<Identity> {
         let identity = if self.is_larder() {
             let reply = self.call(&wire::read_request(&[])).await.map_err(|error| match error {
@@ -168,7 +169,7 @@ impl Endpoint {
         self.require(reply)
     }
 
-    /// Sends commands to a database of one of the servers. If that does not exist, it is the reply to each.
+    /// Sends commands to a database of one of the servers. If the database does not exist, each reply is an error.
     pub async fn send_to(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>> {
         let (count, place) = (commands.len(), Key::new(database, b""));
         let mut replies = self.by_key(vec![(&place, commands)]).await?.remove(0);
@@ -176,7 +177,7 @@ impl Endpoint {
         Ok(replies)
     }
 
-    /// Why its keys may be outdated, as of the last call.
+    /// Why the endpoint's keys may be stale, as of the last call.
     pub fn staleness(&self) -> Option<String> {
         let is_cut_off = |it: &&Instance| it.field::<String>("master_link_status").is_some_and(|link| link != "up");
         let replica = self.instances.iter().filter(|it| it.is_replica() && !it.is_larder()).find(is_cut_off)?;
@@ -229,7 +230,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Keeps a session, if its servers may stand for the previous ones.
+    /// Installs a session, unless its servers cannot replace the previous ones. A failover raises `generation`.
     fn adopt(&mut self, session: Session) -> Result<()> {
         let mut now: Vec<Instance> = session.links.iter().map(|link| link.instance.clone()).collect();
         let before = &self.instances;
@@ -251,7 +252,7 @@ impl Endpoint {
             }
             self.generation += 1;
         } else if let Some((seen, known)) = now[0].identity.as_mut().zip(before[0].identity.as_ref()) {
-            // A lagging node reports fewer.
+            // Keep the known loss count, since a lagging node reports a lower one.
             seen.losses = known.losses;
         }
         (self.instances, self.session) = (now, Some(session));
@@ -302,7 +303,7 @@ impl Endpoint {
         shard.unwrap_or(0)
     }
 
-    /// Commands that follow a refused SELECT would run in the wrong database, so this is asked first.
+    /// Whether a database exists. Check before using it: commands after a refused SELECT would run in the wrong one.
     pub(crate) async fn has_database(&mut self, database: u16) -> Result<bool> {
         if let Some(exists) = self.databases.get(&database).copied().or((database == 0).then_some(true)) {
             return Ok(exists);

@@ -1,4 +1,4 @@
-//! What is read from an endpoint, and the traits by which the simulation stands in for one.
+//! The data types read from an endpoint, and the traits that let the simulation replace one.
 
 #![allow(async_fn_in_trait, reason = "callers know the concrete types, and so whether the futures are Send")]
 
@@ -22,7 +22,7 @@ impl Key {
         Self { database, name: Bytes::copy_from_slice(name) }
     }
 
-    /// Whether it is one of a mirror's own keys, which are neither copied nor compared.
+    /// Whether this is one of a mirror's own keys, which are neither copied nor compared.
     pub fn is_reserved(&self) -> bool {
         is_mirror_key(&self.name)
     }
@@ -38,23 +38,24 @@ impl fmt::Display for Key {
 /// The state of a key at one instant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Item {
-    /// As by DUMP.
+    /// The value in DUMP format.
     pub payload: Bytes,
     pub deadline_ms: Option<u64>,
-    /// `None` from a server other than Larder.
+    /// `None` if the item is from a server other than Larder.
     pub attributes: Option<Attributes>,
-    /// Whether a Larder protects it from eviction.
+    /// Whether Larder protects the key from eviction.
     pub is_protected: bool,
 }
 
-/// The state in which a target has a long list or stream. The source's cursor knows what has changed since.
+/// The state of a long list or stream at the target, to which the next patch applies. The source's value cursor tracks
+/// the changes since.
 #[derive(Debug, Clone, Default)]
 pub struct Base {
     pub cursor: u64,
     pub length: u64,
     /// The counters and consumer groups of a stream, as a payload without entries.
     pub outline: Bytes,
-    /// How many updates in a row have left changes for the next.
+    /// Number of consecutive updates that had `has_more` set.
     pub partial_updates: u32,
 }
 
@@ -62,7 +63,7 @@ pub struct Base {
 #[derive(Debug)]
 pub struct Update {
     pub patch: Patch,
-    /// Its payload is the new outline, unless the key is a list, or more follows.
+    /// The key's metadata. For a stream without `has_more`, the payload is the new [`Base::outline`].
     pub item: Item,
     pub cursor: u64,
     pub has_more: bool,
@@ -79,13 +80,13 @@ pub struct Attributes {
 pub enum Read {
     Present(Item),
     Absent,
-    /// It has tags, so a copy would miss its invalidations. Or only protected keys are wanted.
+    /// The key is not copied: it has tags, whose invalidations a copy would miss, or only protected keys are wanted.
     Omitted,
-    /// Only [`Store::read_large`] returns its value.
+    /// The value is too large for a batch; [`Store::read_large`] returns it.
     Large {
         is_protected: bool,
     },
-    /// It must be read again: the reply was full, or the key is unavailable for now.
+    /// The key must be read again: the reply was full, or the key is unavailable for now.
     Deferred,
     Unreadable(String),
 }
@@ -115,12 +116,12 @@ impl Scope {
         index.prefixes().into_iter().map(|prefix| Self { database: Some(index.database), prefix: prefix.into() })
     }
 
-    /// Whether it contains every key that an index may cover.
+    /// Whether the scope contains every key that `index` may cover.
     pub fn encloses(&self, index: &Index) -> bool {
         Self::of_prefixes(index).all(|it| it.hull(self) == *self)
     }
 
-    /// The indexes that may cover some of its keys.
+    /// The indexes that may cover some keys of the scope.
     pub fn overlapping(&self, mut indexes: Indexes) -> Indexes {
         indexes.all.retain(|index| Self::of_prefixes(index).any(|it| it.intersection(self).is_some()));
         indexes
@@ -147,7 +148,7 @@ pub struct Identity {
 #[derive(Debug, Default)]
 pub struct Changes {
     pub keys: Vec<Key>,
-    /// Any of these keys may have changed.
+    /// Scopes to rescan, since any of their keys may have changed.
     pub scans: Vec<Scope>,
     /// Whether every write that was acknowledged before the poll began is now reported.
     pub is_complete: bool,
@@ -169,23 +170,23 @@ pub enum Tolerance {
     Replayed,
 }
 
-/// A server or cluster whose keys can be read, without counting as their use.
+/// A server or cluster whose keys can be read without updating their access times.
 pub trait Store {
-    /// The default is the start. It stays usable after an error.
+    /// A scan position. The default is the start; it stays usable after an error.
     type Cursor: Default;
 
     /// The next keys of a scope, and whether more may follow. A key that exists throughout comes at least once.
     async fn scan(&mut self, scope: &Scope, cursor: &mut Self::Cursor) -> Result<(Vec<Key>, bool)>;
 
-    /// One result for each key. Values beyond a few megabytes are deferred, but never all of them for that reason.
+    /// One result per key. Values beyond a few megabytes in total are deferred, but size alone never defers all keys.
     async fn read(&mut self, keys: &[Key]) -> Result<Vec<Read>>;
 
-    /// Reads a key whatever its size. If it `follows`, the base of later updates may come with it.
+    /// Reads a key of any size. With `follows`, it may also return a [`Base`] for later incremental updates.
     async fn read_large(&mut self, _key: &Key, _follows: bool) -> Result<(Read, Option<Base>)> {
         Ok((Read::Deferred, None))
     }
 
-    /// `None` if the key must be read whole. The cursor is used up, also by an error.
+    /// Reads the changes since `cursor`; `None` if the key must be read whole. Consumes the cursor, even on error.
     async fn read_update(&mut self, _key: &Key, _cursor: u64) -> Result<Option<Update>> {
         Ok(None)
     }
@@ -195,7 +196,7 @@ pub trait Store {
         Ok(self.read(keys).await?.iter().map(|read| *read != Read::Absent).collect())
     }
 
-    /// What it may change in a value that it stores.
+    /// The differences that this store may introduce into a value.
     fn tolerance(&self) -> Tolerance {
         Tolerance::Exact
     }

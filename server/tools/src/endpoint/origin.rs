@@ -13,7 +13,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Origin {
     pub server: Server,
-    /// Which primary is meant, if that is a Sentinel.
+    /// The name of the monitored primary, if `server` is a Sentinel.
     pub master_name: Option<String>,
 }
 
@@ -21,7 +21,7 @@ pub struct Origin {
 #[derive(Clone)]
 pub struct Primaries {
     pub all: Vec<Arc<Primary>>,
-    /// Of a Redis Cluster: its nodes, and for each slot its shard.
+    /// For a Redis Cluster: its nodes, and each slot's index into `all`.
     cluster: Option<(Arc<[Server]>, Vec<usize>)>,
 }
 
@@ -142,7 +142,7 @@ impl Primaries {
         Self { all: vec![Arc::new(Primary { server: Mutex::new(server), lookup })], cluster: None }
     }
 
-    /// Their current addresses.
+    /// The current server of each primary.
     pub fn servers(&self) -> Vec<Server> {
         self.all.iter().map(|primary| primary.server()).collect()
     }
@@ -213,7 +213,7 @@ impl Primary {
         Some(self.server())
     }
 
-    /// The Sentinel that names it, and the name.
+    /// The Sentinel that monitors this primary, and the primary's name there.
     pub(crate) fn sentinel(&self) -> Option<(&Server, &str)> {
         if let Lookup::Sentinel { sentinel, name } = &self.lookup { Some((sentinel, name)) } else { None }
     }

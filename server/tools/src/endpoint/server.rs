@@ -42,12 +42,12 @@ impl Server {
 /// Why a connection to a server, or its replication link, failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    /// It is loading its own data, or has lost its own source.
+    /// The server is not ready, as when it is loading its data or has lost its own primary.
     #[error("{0}")]
     NotNow(String),
     #[error("it refuses PSYNC: {0}")]
     Refused(String),
-    /// It denies access.
+    /// The server denies access.
     #[error("{0}")]
     Denied(String),
     /// The snapshot cannot be written to a temporary file.

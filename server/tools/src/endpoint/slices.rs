@@ -9,7 +9,7 @@ use larder_commands::generic::dump::{outline, payload};
 use larder_keyspace::ValueRef;
 use larder_keyspace::value_cursors::{self, Patch};
 
-/// A value that outlasts none of so many cursors is serialized at once, while its partition waits.
+/// Maximum value cursors tried for one value. After that, it is serialized at once, which blocks its partition.
 const ATTEMPTS: usize = 3;
 
 impl Endpoint {
@@ -22,7 +22,7 @@ impl Endpoint {
             }
             if let Some((item, slices, cursor)) = self.slices(key, follows).await? {
                 let view = self.view;
-                // This takes long enough to hold up other keys.
+                // Decoding is slow enough to delay other keys, so it runs on another thread.
                 let decoding = tokio::task::spawn_blocking(move || {
                     decode(item, &slices, cursor).map(|(item, base)| (view.show(Read::Present(item)), base))
                 });
@@ -64,7 +64,7 @@ impl Endpoint {
     }
 }
 
-/// Gives an item the payload that its slices make.
+/// Rebuilds an item's DUMP payload from its slices. A list or stream with an open cursor also gets a [`Base`].
 fn decode(item: Item, slices: &[u8], cursor: u64) -> Option<(Item, Option<Base>)> {
     let (kind, bytes) = slices.split_first()?;
     let collection = if *kind == STRING { None } else { Some(value_cursors::decode(bytes)?) };

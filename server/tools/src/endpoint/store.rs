@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 const SEARCH_PROBE_PERIOD: Duration = Duration::from_secs(60);
 /// A read takes no further value once it has this many bytes.
 const READ_BYTES: i64 = 8 << 20;
-/// Keys in one request of [`Endpoint::read_some`].
+/// Maximum keys in one request of [`Endpoint::read_some`].
 const READ_KEYS_MAX: usize = 500;
-/// The size of a value at a server that refuses MEMORY USAGE.
+/// Assumed size of a value if the server refuses MEMORY USAGE.
 const ASSUMED_BYTES: i64 = 32 << 10;
 
 /// How the keys of an endpoint are shown.
@@ -160,7 +160,7 @@ impl Endpoint {
         Ok(union)
     }
 
-    /// Reads some of the keys, whatever their size, and removes those.
+    /// Reads some of `keys`, whatever their size, and removes the ones it has read from the list.
     pub async fn read_some(&mut self, keys: &mut Vec<Key>) -> Result<BTreeMap<Key, Read>> {
         let batch = keys.split_off(keys.len().saturating_sub(READ_KEYS_MAX));
         let unavailable = Error::Transient(format!("{self}: the key {} is unavailable", batch[0]));
@@ -172,7 +172,7 @@ impl Endpoint {
         let (mut found, mut has_large) = (BTreeMap::new(), false);
         for (key, read) in batch.into_iter().zip(reads) {
             let read = match read {
-                // One at a time bounds the memory.
+                // Read one large value per call, to bound memory.
                 Read::Large { .. } if std::mem::replace(&mut has_large, true) => Read::Deferred,
                 Read::Large { .. } => retry(async || self.read_large(&key, false).await).await?.0,
                 read => read,
@@ -188,7 +188,7 @@ impl Endpoint {
             return Err(Error::Reset(format!("{self} has a new primary")));
         }
         self.pin.as_ref().and_then(|_| self.staleness()).map_or(Ok(()), |reason| {
-            // A new session learns whether that has changed.
+            // Reconnect, so that the next call sees whether the replica is still cut off.
             self.close();
             Err(Error::Transient(reason))
         })
@@ -200,7 +200,7 @@ impl Endpoint {
         let mut shards = Vec::new();
         for (shard, reply) in self.everywhere(command!["FUNCTION", "LIST", "WITHCODE"]).await?.into_iter().enumerate() {
             if reply.as_ref().is_err_and(|error| !is_unavailable(error)) {
-                // A server without functions need not list them.
+                // A failed FUNCTION LIST is harmless if INFO counts no libraries.
                 let memory = self.exchange_at(shard, vec![command!["INFO", "memory"]]).await?.remove(0);
                 if info::field(&text_of(&self.require(memory)?), "number_of_libraries").unwrap_or(0u64) == 0 {
                     shards.push(BTreeMap::new());
@@ -212,7 +212,7 @@ impl Endpoint {
         Ok(shards)
     }
 
-    /// The epoch and slots that each primary of a Redis Cluster claims. A scan could miss a key that migrates.
+    /// Each Redis Cluster primary's config epoch and slots. Fails while slots migrate, as a scan could miss keys.
     async fn layout(&mut self) -> Result<Vec<String>> {
         let (mut layout, mut slots) = (Vec::new(), 0);
         if !self.instance().is_cluster() || !self.directory.discovers {
@@ -311,7 +311,8 @@ impl Endpoint {
     }
 }
 
-/// Interprets the replies to either group of commands. `since_ms` is 0 unless they have PTTL, which counts down.
+/// Interprets the replies to DUMP and the expiry command, with or without MULTI. `since_ms` is the time to which a PTTL
+/// reply is added, or 0 for PEXPIRETIME.
 fn dumped(replies: Vec<Reply>, since_ms: u64) -> std::result::Result<Read, String> {
     let values = replies.into_iter().collect::<std::result::Result<Vec<_>, _>>()?;
     let (payload, expiry) = match values.as_slice() {

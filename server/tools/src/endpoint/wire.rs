@@ -43,7 +43,7 @@ pub fn read_request(keys: &[Key]) -> Vec<Bytes> {
     request("READ", keys)
 }
 
-/// The same, but large values are left to [`slice_request`].
+/// Like [`read_request`], but large values are left to [`slice_request`].
 pub fn fetch_request(keys: &[Key]) -> Vec<Bytes> {
     request("FETCH", keys)
 }
@@ -55,12 +55,12 @@ pub fn slice_request(key: &Key, cursor: u64) -> Vec<Bytes> {
 /// A step of a value cursor. The item's payload is a slice or a patch.
 pub struct Slice {
     pub item: Item,
-    /// 0 if it is closed now.
+    /// The next value cursor; 0 if it is closed.
     pub cursor: u64,
     pub has_more: bool,
 }
 
-/// No slice comes if the cursor was closed, or its partition has not answered.
+/// Parses the reply to [`slice_request`]. It has no slice if the cursor was closed, or its partition has not answered.
 pub fn slice_reply(reply: &Value) -> Result<(Identity, Option<Slice>)> {
     let Some((identity, [value])) = split(reply) else { return Err(malformed()) };
     let slice = match (read_item(value).ok_or_else(malformed)?, value.as_slice()) {

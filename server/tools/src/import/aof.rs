@@ -33,7 +33,7 @@ pub(super) struct AofReader<R> {
     /// How far the file was read, and its length.
     pub position: u64,
     end: u64,
-    /// Where the present command began, and the present transaction.
+    /// Start offsets of the current command and of the open transaction.
     start: u64,
     transaction: Option<u64>,
 }

@@ -1,5 +1,5 @@
-//! Decides whether a replication stream is current. Offsets count only within one replication history, and those of a
-//! replica only while it hears from its primary.
+//! Decides whether a replication stream has caught up. Offsets are comparable only within one replication id, and a
+//! replica's offset is current only while it hears from its primary.
 
 use super::link::ReplicationOffset;
 use super::status::{Phase, Status, Stream};
@@ -23,7 +23,7 @@ const HOPS_MAX: usize = 8;
 /// What a server says about its replication.
 struct Replication {
     place: ReplicationOffset,
-    /// Its primary, if it is a replica.
+    /// The server's primary, if it is a replica.
     upstream: Option<Address>,
 }
 
@@ -37,7 +37,7 @@ impl Replication {
         let mut connection = server.connect_plainly().await.map_err(unreachable)?;
         let text = info::section(&mut connection, "default").await.map_err(failed)?;
         cut_off(&text).map_or(Ok(()), |reason| Err(failed(reason)))?;
-        // Before Redis 4, the run id names the history.
+        // Before Redis 4, the run id serves as the replication id.
         let history = info::field(&text, "master_replid").or_else(|| info::field(&text, "run_id"));
         let place = history.zip(info::field(&text, "master_repl_offset"));
         let (history, offset) = place.ok_or_else(|| failed("it does not report its replication offset"))?;
@@ -46,7 +46,8 @@ impl Replication {
     }
 }
 
-/// Ends with the reason once `source` is no longer the stream's primary. Meanwhile it records whether it is cut off.
+/// Returns the reason once `source` is no longer the stream's primary. Meanwhile records in `stream` whether `source`
+/// is a replica that has lost its own primary.
 pub(super) async fn until_replaced(stream: &Stream, source: &Server) -> String {
     let (mut connection, mut may_ask) = (None::<Connection>, true);
     while stream.primary.locate().await.address == source.address {
@@ -69,7 +70,7 @@ pub(super) async fn until_replaced(stream: &Stream, source: &Server) -> String {
     format!("{} is no longer the primary", source.address)
 }
 
-/// A place in the history of `source` that is behind all writes that were acknowledged by now.
+/// A replication offset of `source` that covers all writes acknowledged so far.
 async fn goal(mut source: Server) -> Result<ReplicationOffset, ExitError> {
     let mut state = Replication::of(&source).await?;
     for _ in 0..HOPS_MAX {
@@ -79,7 +80,7 @@ async fn goal(mut source: Server) -> Result<ReplicationOffset, ExitError> {
             _ => break,
         }
     }
-    // The primary cannot be asked from here. What it sends next shows that the replica's link is alive.
+    // The primary is unreachable from here. If the replica's offset advances, its link is alive.
     let begun = Instant::now();
     while begun.elapsed() < STALL_MAX {
         sleep(WATCH_PERIOD / 4).await;
@@ -92,8 +93,8 @@ async fn goal(mut source: Server) -> Result<ReplicationOffset, ExitError> {
 }
 
 impl Status {
-    /// Waits until all writes that the primaries have acknowledged by now are applied. If one does not say how far it
-    /// is, this waits for what was received, and then fails.
+    /// Waits until all writes that the primaries have acknowledged so far are applied. If a primary does not report its
+    /// offset, this waits for the writes already received, and then fails.
     pub async fn catch_up(&self) -> Outcome {
         let mut outcome = Ok(());
         for stream in self.streams() {

@@ -30,7 +30,7 @@ impl Evictions {
     /// How many keys were evicted since, at least: several replicas may count the same key.
     pub async fn count(&self) -> u64 {
         let counts = join_all(self.0.iter().map(|(node, _)| counter(node))).await;
-        // A lower count is that of a node that has restarted.
+        // A counter that has dropped belongs to a restarted node.
         let since = |((_, before), now): (&(Server, u64), Option<u64>)| Some(now?.checked_sub(*before).unwrap_or(now?));
         self.0.iter().zip(counts).filter_map(since).max().unwrap_or(0)
     }
@@ -55,7 +55,7 @@ impl ExpiryTimes {
         *self.0.entry(at_ms - at_ms % width_ms).or_default() += 1;
     }
 
-    /// How many keys may have expired by then: never too few.
+    /// Upper bound on the number of keys that have expired by `at_ms`.
     pub fn passed(&self, at_ms: u64) -> u64 {
         self.0.range(..=at_ms).map(|(_, count)| count).sum()
     }

@@ -57,8 +57,8 @@ fn number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Holds the expiry times that a write sets. Returns whether these are of hash fields. A malformed write stays as it
-/// is, and the cluster refuses it.
+/// Rewrites the expiry times in a write as held times. Returns whether they belong to hash fields. A malformed write
+/// stays as it is, and the cluster refuses it.
 pub(super) fn hold_write(write: &mut Vec<Bytes>, now_ms: u64) -> bool {
     rewrite_times(write, now_ms).unwrap_or(false)
 }
@@ -93,7 +93,7 @@ fn rewrite_times(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
         }
         at += match word.to_ascii_uppercase().as_slice() {
             b"FIELDS" => return None,
-            // Their operand may be any word.
+            // Skip the operand of these options, which could look like an option itself.
             b"IFEQ" | b"IFNE" | b"IFDEQ" | b"IFDNE" => 2,
             _ => 1,
         };

@@ -31,9 +31,9 @@ pub(super) struct WriteStream {
 
 /// A batch of writes.
 pub(super) struct Writes {
-    /// The arguments of each.
+    /// The arguments of each write.
     pub commands: Vec<Vec<Bytes>>,
-    /// Their length in the replication stream.
+    /// The batch's length in the replication stream.
     pub bytes: u64,
 }
 
@@ -77,7 +77,7 @@ async fn receive(mut source: Server, mut link: Link, spool: Arc<Spool>, stream: 
     loop {
         let lost = tokio::select! {
             lost = link.receive(&spool, &stream.received, &stream.repeated) => lost.to_string(),
-            // A deposed primary goes on for some seconds.
+            // A deposed primary keeps its link open for some seconds.
             reason = until_replaced(&stream, &source) => reason,
         };
         *stream.trouble.lock() = Some(lost);

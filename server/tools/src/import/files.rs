@@ -1,5 +1,5 @@
-//! Imports a server's data files: an RDB file, an AOF, or an `appendonlydir`. All are a sequence of files, each of
-//! which is an RDB part, commands, or one after the other.
+//! Imports a server's data files: an RDB file, an AOF, or an `appendonlydir`. Each is treated as a sequence of files
+//! that contain an RDB section, commands, or both in that order.
 
 use super::aof::{AofError, AofReader};
 use super::follower::StopReason;
@@ -23,17 +23,17 @@ const BATCH_BYTES: u64 = 4 << 20;
 /// Length in hex digits of the diskless transfer's EOF mark, which `redis-cli --rdb -` leaves at the end of the file.
 const MARK_BYTES: usize = 40;
 
-/// Files that were read to their end, and are whole.
+/// Data files that were read to their end and found intact.
 pub struct Files {
     parts: Vec<Part>,
-    /// How many commands they have.
+    /// Total number of AOF commands in the files.
     pub commands: u64,
 }
 
 struct Part {
     name: String,
     file: File,
-    /// The RDB part ends here, and the commands there. What a running server appends later is not read.
+    /// End offsets of the RDB section and of the commands. What a running server appends later is not read.
     rdb_end: u64,
     end: u64,
 }
@@ -76,7 +76,7 @@ impl Files {
                 ));
             }
         }
-        // All are opened first, since a rewrite deletes them.
+        // Open all files before checking any, since an AOF rewrite deletes them.
         let open = |path: &Path| {
             let name = path.display().to_string();
             let file = File::open(path).map_err(|error| match name.as_str() {
@@ -90,7 +90,7 @@ impl Files {
         let mut parts = paths.iter().map(|path| open(path)).collect::<Result<Vec<_>, _>>()?;
         let mut commands = 0;
         for part in &mut parts {
-            // An increment is empty until the first write; any other empty file is more likely a copy that failed.
+            // An incremental AOF is empty until the first write; any other empty file is more likely a failed copy.
             let may_be_empty = !is_alone && !part.name.ends_with(".rdb");
             commands += part.check(may_be_empty).await?;
         }
@@ -126,7 +126,7 @@ fn directory_that_lists(path: &Path) -> Option<&Path> {
 }
 
 impl Part {
-    /// Reads it all, and returns the number of its commands.
+    /// Validates the whole file, and returns the number of its commands.
     async fn check(&mut self, may_be_empty: bool) -> Result<u64, ExitError> {
         rewind(&self.name, &self.file)?;
         let mut first = [0];
@@ -244,9 +244,9 @@ impl Target {
 
 pub(crate) const MANIFEST_FIELD: &[u8] = b"larder-backup";
 
-/// The rules of users and the definitions of indexes take at most 4 MiB each, and more as JSON.
+/// Maximum size of a backup's manifest. Its ACL rules and index definitions take at most 4 MiB each, and more as JSON.
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
-/// More than what precedes the manifest in a file.
+/// Upper bound on the bytes that precede the manifest in a file.
 const HEADER_BYTES: u64 = 64;
 
 /// The manifest in a file's first auxiliary field, if it is a backup.

@@ -115,7 +115,7 @@ impl SourceFollower {
         }
     }
 
-    /// Fails if a mirror writes to the source. A user that may only replicate learns that from the `snapshots`.
+    /// Fails if a mirror writes to the source. If EXISTS is denied, the `snapshots` are searched for the mirror lease.
     async fn refuse_echo(&self, primaries: &Primaries, snapshots: &[Snapshot]) -> Outcome {
         let is_target = match join_all(primaries.servers().iter().map(has_lease)).await.into_iter().flatten().max() {
             Some(answer) => answer,
@@ -147,7 +147,7 @@ impl SourceFollower {
             let mut target = self.connect().await?;
             if shards.is_empty() {
                 self.hold.begin(&mut target.connection).await;
-                // Keys that the server does not have must not stay.
+                // Keys that the source does not have must not stay.
                 target.empty().await?;
             }
             let (bytes, name) = (length(&snapshot), snapshot.stream.primary.server().address.to_string());
@@ -182,7 +182,8 @@ impl SourceFollower {
             if is_sharded && let Some(reason) = writes.commands.iter().find_map(|write| beyond_shard(write)) {
                 return Err(StopReason::Gap(reason.to_owned()));
             }
-            // Here it might delete the documents of a later definition, or those that another shard has written since.
+            // Replaying FT.DROPINDEX DD might delete the documents of a later definition, or those that another shard
+            // has written since.
             if (is_sharded || Some(stream.repeated.load(Ordering::Relaxed)) < target.indexes_offset)
                 && writes.commands.iter().filter_map(|write| search_write(write)).any(|write| deletes_documents(&write))
             {
@@ -260,7 +261,7 @@ impl SourceFollower {
     }
 }
 
-/// Asks for the search indexes that a snapshot has only named. Without an answer, they stay among what is left out.
+/// Copies the search indexes that a snapshot only names. If the source does not list them, they are left out.
 async fn copy_indexes(source: Server, target: &mut Target) -> Outcome {
     if target.stats.left_out.iter().any(|data| data.is_search_indexes())
         && let Ok(indexes) = Endpoint::indexes_of_all(std::slice::from_ref(&source)).await
@@ -293,7 +294,7 @@ async fn until_resharded(primaries: &Primaries) -> StopReason {
     }
 }
 
-/// Whether one of the RDB files has such an item.
+/// Whether any of the snapshots has an item that matches `is_wanted`.
 async fn has_item(snapshots: &[Snapshot], is_wanted: fn(&FileItem) -> bool) -> Result<bool, FileError> {
     for snapshot in snapshots {
         let mut file = snapshot.file.try_clone()?;
@@ -307,7 +308,7 @@ async fn has_item(snapshots: &[Snapshot], is_wanted: fn(&FileItem) -> bool) -> R
     Ok(false)
 }
 
-/// Whether a mirror writes to a server; `None` if it does not tell.
+/// Whether a server has the mirror lease key, and so is a running mirror's target; `None` if it cannot be asked.
 async fn has_lease(server: &Server) -> Option<bool> {
     Some(server.connect_plainly().await.ok()?.call(&[b"EXISTS", LEASE_KEY.as_bytes()]).await.ok()?.as_i64()? > 0)
 }

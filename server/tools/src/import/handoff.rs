@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// Requests a notification before shutdown. Older nodes do not support it.
 const HANDOFF_OPT_IN: [&[u8]; 5] = [b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"];
-/// How long the cluster may take until a node serves.
+/// Maximum wait for some node of the cluster to accept a connection.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct Handoff {
     /// The nodes of the cluster, if the user may know them.
     nodes: Vec<Address>,
-    /// Whether MULTI was sent, and not yet its end.
+    /// Whether MULTI was sent without its EXEC or DISCARD so far.
     pub is_in_transaction: bool,
     /// Whether the node is about to stop.
     is_stopping: bool,

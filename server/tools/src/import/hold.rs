@@ -29,7 +29,7 @@ pub struct Hold {
     /// The other nodes, as fallbacks if `target` is gone.
     others: Mutex<Vec<Server>>,
     subscription: Mutex<Option<Subscription>>,
-    /// Whether keys may be held, and whether hash fields may: a search for those reads every hash.
+    /// Whether keys, and whether hash fields, may have held times. Releasing those of fields reads every hash.
     has_keys: AtomicBool,
     has_fields: AtomicBool,
 }
@@ -45,7 +45,7 @@ impl Hold {
         Self { has_keys: AtomicBool::new(true), has_fields: AtomicBool::new(true), ..Self::new(target) }
     }
 
-    /// To be called before the first held time is stored.
+    /// Announces the hold to the cluster. Must be called before the first held time is stored.
     pub async fn begin(&self, connection: &mut Connection) {
         let others = other_nodes(connection).await.unwrap_or_default();
         *self.others.lock() = others.into_iter().map(|address| self.target.at(address)).collect();
@@ -117,7 +117,7 @@ impl Subscription {
             loop {
                 match &mut subscribed {
                     Ok(connection) => while connection.receive_push().await.is_ok() {},
-                    // The user may not subscribe. The nodes warn then, and nothing else is lost.
+                    // SUBSCRIBE is denied. The only effect is that the nodes warn of an abandoned hold.
                     Err(Error::Reply(reason)) if !is_transient(reason) => return,
                     Err(_) => {}
                 }

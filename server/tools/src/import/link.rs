@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval of REPLCONF ACK, which reports the applied offset.
 const ACK_PERIOD: Duration = Duration::from_millis(100);
-/// Length of the mark at the end of a file whose length the server did not know.
+/// Length of the EOF mark that ends a diskless transfer, whose size is not known in advance.
 const MARK_BYTES: usize = 40;
 /// Maximum length of a protocol line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -66,7 +66,7 @@ async fn read(bytes: &mut BytesLink) -> io::Result<BytesMut> {
     if read.is_empty() { Err(closed()) } else { Ok(read) }
 }
 
-/// The next line that is not empty, with its end.
+/// The next non-empty line, including its line ending.
 async fn line(bytes: &mut BytesLink) -> Result<BytesMut, LinkError> {
     let mut seen = BytesMut::new();
     loop {
@@ -126,7 +126,7 @@ impl Link {
     /// Sends PSYNC: resumes at `place`, or requests a full sync.
     pub async fn open(server: &Server, place: Option<&ReplicationOffset>) -> Result<Self, LinkError> {
         let mut connection = server.connect_plainly().await?;
-        // Servers from before 4.0 know none of these, and need none.
+        // Servers before Redis 4.0 neither know nor need these capabilities.
         ask(&mut connection, &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).await?;
         let info = ask(&mut connection, &[b"INFO", b"server"]).await?;
         if info.as_ref().and_then(Value::as_str).is_some_and(|info| info.contains("valkey_version:")) {

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// A longer file is no manifest.
+/// Size limit of a manifest; a longer file is rejected.
 const BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn is_manifest(path: &Path) -> bool {
@@ -19,7 +19,7 @@ pub(super) fn is_manifest(path: &Path) -> bool {
 /// The manifest in a directory.
 pub(super) fn find(directory: &Path) -> Result<PathBuf, String> {
     let entries = fs::read_dir(directory).map_err(|error| error.to_string())?;
-    // A server writes the next manifest under this prefix.
+    // Skip `temp-` files: a server writes its next manifest under that prefix.
     let entries = entries.flatten().filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"temp-"));
     let mut found = entries.map(|entry| entry.path()).filter(|path| is_manifest(path));
     match (found.next(), found.next()) {

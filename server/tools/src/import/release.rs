@@ -19,11 +19,11 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// The result of a release.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct ReleaseSummary {
-    /// Keys and hash fields that got their expiry time.
+    /// Number of keys and hash fields whose true expiry time was restored.
     pub keys: u64,
-    /// Keys whose time had passed, so that they are gone.
+    /// Number of keys whose true expiry time had passed, so that they are gone.
     pub expired: u64,
-    /// Whether it gave way to another import, which holds expiry times and releases all of them at its end.
+    /// Whether the release was left to another running import, which releases all held times at its end.
     pub is_deferred: bool,
 }
 
@@ -46,7 +46,7 @@ impl HeldExpiry {
         self.command("PEXPIRETIME", &[])
     }
 
-    /// The command that replaces it, unless a client has removed the TTL.
+    /// The command that replaces the expiry time, unless a client has removed the TTL.
     fn write(&self, at_ms: u64) -> Vec<Bytes> {
         self.command("PEXPIREAT", &[at_ms.to_string().into(), "XX".into()])
     }
@@ -143,7 +143,7 @@ fn page(reply: &Value) -> Result<(Bytes, Vec<Bytes>), Error> {
     read().ok_or_else(|| Error::Reply("ERR the reply to SCAN has no cursor".into()))
 }
 
-/// `None` for a key that is no hash.
+/// Maps a WRONGTYPE error, from a key that is not a hash, to `None`.
 fn of_hash(reply: Result<Value, Error>) -> Result<Option<Value>, Error> {
     match reply {
         Err(Error::Reply(reason)) if reason.starts_with("WRONGTYPE") => Ok(None),
@@ -151,7 +151,7 @@ fn of_hash(reply: Result<Value, Error>) -> Result<Option<Value>, Error> {
     }
 }
 
-/// Scans the hashes among `keys` side by side.
+/// Releases the held field expiry times of the hashes among `keys`, scanning all of them in one pipeline per page.
 async fn release_fields(connection: &mut Connection, keys: &[Bytes], done: &mut ReleaseSummary) -> Result<(), Error> {
     let types: Vec<[&[u8]; 2]> = keys.iter().map(|key| [&b"TYPE"[..], &key[..]]).collect();
     let mut open = Vec::new();
@@ -192,13 +192,13 @@ async fn set(connection: &mut Connection, held: &[HeldExpiry], done: &mut Releas
     if held.is_empty() || done.is_deferred {
         return Ok(());
     }
-    // Asked after the times were read: an import that has stored one of them had subscribed before.
+    // Checked after reading the times: another import subscribes before it stores a held time, so it is not missed.
     if is_held_by_another(connection).await? {
         done.is_deferred = true;
         return Ok(());
     }
-    // Clients may be writing already. So each time is read again directly before it is replaced, and a client's is put
-    // back. A script could do that atomically, but it would move all keys into one partition.
+    // Clients may be writing already. So each time is read again just before it is replaced, and a time that a client
+    // has set is put back. A script could do that atomically, but would switch the cluster to single-partition mode.
     let commands: Vec<_> = held.iter().flat_map(|one| [one.read(), one.write(one.true_ms)]).collect();
     let replies = connection.pipeline(&commands).await.into_iter().map(of_hash).collect::<Result<Vec<_>, _>>()?;
     let mut repairs = Vec::new();

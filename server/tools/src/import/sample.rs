@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Items of each database that are kept, and the memory that all of them may take.
+/// Sample size per database, and the memory limit of the whole sample.
 const ITEMS_MAX: usize = 500;
 const BYTES_MAX: usize = 64 << 20;
 
@@ -14,7 +14,7 @@ pub struct SampledKey {
     pub payload: Vec<u8>,
 }
 
-/// Items from all parts of a file, at equal distances.
+/// An evenly spaced sample of a file's items.
 #[derive(Default)]
 pub struct Sample {
     databases: BTreeMap<u64, Database>,
@@ -23,7 +23,7 @@ pub struct Sample {
 
 #[derive(Default)]
 struct Database {
-    /// Each with the number of items that came before it.
+    /// The sampled items, each with its position among the database's items.
     items: Vec<(u64, SampledKey)>,
     seen: u64,
     /// One item in 2^`thinned` is kept.

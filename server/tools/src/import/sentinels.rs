@@ -1,7 +1,7 @@
 //! Finds out whether Sentinel would take the pause of a switch-over for a failure.
 //!
-//! CLIENT PAUSE WRITE holds a Sentinel's PUBLISH, and its PINGs behind that. It then promotes a replica that is not
-//! paused, and whose writes nothing copies.
+//! CLIENT PAUSE WRITE blocks a Sentinel's PUBLISH, and the PINGs queued behind it. Sentinel then promotes a replica
+//! that is not paused, and whose writes the import does not copy.
 
 use crate::endpoint::origin::Primary;
 use crate::endpoint::server::Server;

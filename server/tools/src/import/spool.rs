@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::Notify;
 
-/// Beyond this, bytes wait in files.
+/// Maximum bytes queued in memory; the rest spills to files.
 const MEMORY_BYTES: usize = 16 << 20;
 /// File size at which a new file starts, so that consumed data frees its disk space.
 const FILE_BYTES: u64 = 256 << 20;

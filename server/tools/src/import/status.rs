@@ -18,14 +18,14 @@ struct State {
     trouble: Option<String>,
     primaries: Option<Primaries>,
     streams: Vec<Arc<Stream>>,
-    /// Writes that cannot be applied; the last one of them, and why.
+    /// Number of writes that could not be applied, and the last of them with its reason.
     refused: u64,
     last_refused: String,
     /// Keys and function libraries that could not be copied.
     uncopied: u64,
     /// Describes the data outside keys that was left out.
     left_out: Option<String>,
-    /// Whether the cluster was filled before.
+    /// Whether an earlier full sync has completed.
     has_items: bool,
     psync_refusal: Option<String>,
 }

@@ -9,7 +9,7 @@ use larder_rdb::module_aux::{GEARS_LIBRARIES, ModuleData};
 pub const KNOWN_MODULES: [&str; 9] =
     ["ReJSON", "json", "bf", "timeseries", "vectorset", "search", "redisgears_2", "RedisCompat", "lua"];
 
-/// The names that a command lists; none if the server lacks the command.
+/// The names in a command's reply; empty if the server lacks the command.
 async fn names(connection: &mut Connection, command: &[&[u8]]) -> Result<Vec<Vec<u8>>, Error> {
     let list = match connection.call(command).await {
         Err(Error::Reply(reason)) if reason.starts_with("ERR unknown command") => Value::Null,
@@ -24,7 +24,7 @@ pub fn modules(info: &str) -> impl Iterator<Item = &str> {
     info.lines().filter_map(|line| line.strip_prefix("module:name=")?.split(',').next())
 }
 
-/// What a snapshot would show, as far as commands list it. `warn` is called for what may exist unseen.
+/// The module data outside keys, as far as commands list it. `warn` is called for data that may exist unlisted.
 ///
 /// # Errors
 /// If the connection fails.

@@ -30,7 +30,7 @@ const BATCH_BYTES: usize = 4 << 20;
 /// How long the cluster may take to answer again after it has lost a node, and the pause before it is asked again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
-/// How many refused keys are named for each reason, and writes for each command; and for how many of those.
+/// Maximum warnings per kind of refusal (a key's error, or a write's command), and maximum kinds.
 const NAMED_MAX: u64 = 10;
 const KINDS_MAX: usize = 1000;
 
@@ -40,7 +40,7 @@ pub struct ImportStats {
     pub stored: u64,
     /// The expiry times of the stored items that have a TTL.
     pub expiry_times: ExpiryTimes,
-    /// How many of them had key metadata at the source.
+    /// Number of keys that had key metadata at the source.
     pub with_metadata: u64,
     pub expired: u64,
     /// Keys skipped because they already existed.
@@ -63,7 +63,7 @@ impl ImportStats {
         self.left_out.iter().map(ToString::to_string).chain(self.refused_indexes.clone()).collect()
     }
 
-    /// Describes that data, if there is any.
+    /// Describes the data outside keys that was left out, if any.
     pub fn left_out_reason(&self) -> Option<String> {
         let advice = match self.left_out.iter().any(ModuleData::is_search_indexes) {
             true => ". Indexes need FT._LIST and FT.INFO at a running server: otherwise repeat their FT.CREATE",
@@ -91,7 +91,7 @@ pub struct LoadProgress {
 }
 
 impl LoadProgress {
-    /// This, and the progress in the next file.
+    /// Adds the progress within the next file to this running total.
     pub(super) fn and(self, next: Self) -> Self {
         Self { bytes: self.bytes + next.bytes, keys: self.keys + next.keys, ..self }
     }
@@ -108,20 +108,21 @@ pub struct Target {
     pub(crate) database: u64,
     pub(super) handoff: Handoff,
     pub replace: bool,
-    /// If there is one, expiry times are stored as held ones.
+    /// If set, expiry times are stored as held times (see `expiry`).
     pub hold: Option<Arc<Hold>>,
-    /// Whether other connections apply the same changes of functions.
+    /// Whether the source has other shards, whose connections replay the same changes of functions and indexes.
     pub(super) is_one_of_many_shards: bool,
-    /// The source's replication offset after its search indexes were listed. Earlier writes meet later definitions.
+    /// The source's replication offset after its search indexes were listed. Writes before it are replayed against
+    /// index definitions that are newer than they are.
     pub(super) indexes_offset: Option<u64>,
-    /// The database in which the replication stream behind the last RDB file begins.
+    /// The database selected at the start of the replication stream that follows the last RDB file.
     pub(super) stream_database: u64,
     /// How many keys and writes were refused, by reason or command.
     named: HashMap<String, u64>,
     batch_items: usize,
     batch: Vec<Vec<Vec<u8>>>,
     bytes: usize,
-    /// Keys that came a second time, as SCAN may give them.
+    /// Keys that SCAN has returned twice, so that they are counted only once.
     pub again: HashSet<Vec<u8>>,
     /// Keys whose RESTORE had an unknown outcome.
     unsure: HashSet<Vec<u8>>,
@@ -150,7 +151,7 @@ pub(super) async fn connect(server: &Server) -> Result<Connection, Error> {
 }
 
 impl Target {
-    /// Connects. With `replace`, items take the place of others that have their names.
+    /// Connects. With `replace`, imported keys overwrite existing ones.
     ///
     /// # Errors
     /// If the node cannot be reached, or refuses the password.

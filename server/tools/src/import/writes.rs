@@ -11,7 +11,7 @@ pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
     match name.as_slice() {
         // PFCOUNT is replicated because Redis caches the count in the value. Larder does not.
         b"" | b"PING" | b"REPLCONF" | b"PFCOUNT" => Vec::new(),
-        // These may name other keys, too.
+        // A delete is kept even if its first key is a mirror's own, since it may name other keys, too.
         b"DEL" | b"UNLINK" => vec![write.to_vec()],
         _ if write.get(1).is_some_and(|key| is_mirror_key(key)) => Vec::new(),
         b"RESTORE" | b"RESTORE-ASKING" => {
@@ -43,7 +43,7 @@ pub(super) fn deletes_documents(write: &[Bytes]) -> bool {
     write[0] == "FT.DROPINDEX" && write.get(2).is_some_and(|option| option.eq_ignore_ascii_case(b"DD"))
 }
 
-/// Whether a search command was refused only because it has had its effect already.
+/// Whether a search command was refused only because its effect is already in place.
 pub(super) fn is_settled(write: &[Bytes], reason: &str) -> bool {
     match &write[0][..] {
         b"FT.CREATE" => reason.contains("already exists"),
@@ -52,7 +52,7 @@ pub(super) fn is_settled(write: &[Bytes], reason: &str) -> bool {
     }
 }
 
-/// Divides a transaction at each search command, since Larder takes none inside MULTI.
+/// Divides a transaction at each search command, since Larder refuses those inside MULTI.
 pub(super) fn divided(writes: impl Iterator<Item = Vec<Bytes>>, mut is_in_transaction: bool) -> Vec<Vec<Bytes>> {
     let mut all = Vec::new();
     for write in writes {

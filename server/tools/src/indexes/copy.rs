@@ -23,7 +23,7 @@ pub(crate) fn plan<'a>(
     // Removals come first, since an alias may have become the name of an index, or the reverse.
     for old in present.all.iter().filter(|old| may_change(old)) {
         match wanted.namesake(old) {
-            // An index that Larder cannot hold is not missing from the source by anyone's choice.
+            // Keep an extra index if the source may lack it only because it is unlisted, or unsupported by Larder.
             None if !drops_extra || wanted.unlisted.is_some() || old.obstacle().is_some() => {}
             Some(new) if new.obstacle().is_some() => {}
             Some(new) if new.has_same_definition(old) => {
@@ -56,13 +56,13 @@ pub(crate) fn plan<'a>(
 
 pub(crate) struct Refusal<'a> {
     pub index: &'a Index,
-    /// Otherwise it is of an alias.
+    /// Whether the index's definition was refused, rather than an alias.
     pub is_of_definition: bool,
     reason: String,
 }
 
 impl Indexes {
-    /// Describes what was not copied of these.
+    /// Describes the indexes and aliases that were not copied.
     pub(crate) fn describe(&self, refusals: &[Refusal<'_>]) -> Vec<String> {
         let unlisted =
             self.unlisted.iter().map(|reason| format!("search indexes that the source does not list ({reason})"));

@@ -1,4 +1,4 @@
-//! Derives the arguments of FT.CREATE from the FT.INFO of Redis or Valkey, in RESP2. Nothing unknown is skipped.
+//! Derives the arguments of FT.CREATE from the FT.INFO of Redis or Valkey, in RESP2. An unknown option is an error.
 
 use larder_client::Value;
 

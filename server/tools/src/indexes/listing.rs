@@ -10,10 +10,10 @@ use larder_client::Value;
 pub(crate) trait Channel {
     fn is_larder(&self) -> bool;
 
-    /// One reply for each command. If the database cannot be selected, that error is each reply.
+    /// Returns one reply per command. If the database cannot be selected, each reply is that error.
     async fn send(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>>;
 
-    /// The same, but a server that is unavailable is an error.
+    /// Like `send`, but a reply that says the server is unavailable becomes a transient error.
     async fn ask(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>> {
         let replies = Box::pin(self.send(database, commands)).await?;
         match replies.iter().filter_map(|reply| reply.as_ref().err()).find(|error| is_unavailable(error)) {
@@ -23,7 +23,7 @@ pub(crate) trait Channel {
     }
 }
 
-/// A server without search has none.
+/// Lists a server's search indexes. The list is empty if the server has no search module.
 pub(crate) async fn list(server: &mut impl Channel) -> Result<Indexes> {
     let request = if server.is_larder() { command!["LARDER", "INDEXES"] } else { command!["FT._LIST"] };
     let mut found = Indexes::default();
@@ -45,7 +45,7 @@ pub(crate) async fn list(server: &mut impl Channel) -> Result<Indexes> {
             }
         }
         Err(reason) => {
-            // INFO counts them even for a user who may not list them.
+            // INFO counts the indexes even for a user who may not list them.
             let info = sections(server, ["modules", "search"]).await?;
             let count = info.lines().find_map(|line| line.strip_prefix("search_number_of_indexes:"));
             found.lacks_search = count.is_none() && reason.starts_with("ERR unknown");

@@ -27,7 +27,7 @@ pub struct Indexes {
     pub all: Vec<Index>,
     /// The error of a server that may have indexes, and does not list them.
     pub unlisted: Option<String>,
-    /// Whether the server does not know the commands.
+    /// Whether the server lacks the search commands.
     pub lacks_search: bool,
 }
 
@@ -37,7 +37,7 @@ pub struct Index {
     pub name: Text,
     /// The arguments of FT.CREATE after the name.
     pub arguments: Vec<Text>,
-    /// `None` if the server cannot list them.
+    /// The index's aliases; `None` if the server cannot list them.
     pub aliases: Option<Vec<Text>>,
     #[serde(skip)]
     pub fidelity: Fidelity,
@@ -48,7 +48,7 @@ pub struct Index {
 pub enum Fidelity {
     #[default]
     Verbatim,
-    /// They are derived from FT.INFO.
+    /// The arguments are reconstructed from FT.INFO.
     Derived,
     /// Larder cannot hold the index, for this reason.
     Unsupported(String),
@@ -62,7 +62,7 @@ impl fmt::Display for Index {
 }
 
 impl Indexes {
-    /// The one with the name and database of `other`.
+    /// The index with the same name and database as `other`.
     pub fn namesake(&self, other: &Index) -> Option<&Index> {
         self.all.iter().find(|it| it.has_name_of(other))
     }
@@ -87,12 +87,12 @@ impl Index {
         self.database == other.database && self.name == other.name
     }
 
-    /// Why Larder cannot hold it.
+    /// Why Larder does not support the index, if it does not.
     pub fn obstacle(&self) -> Option<&str> {
         if let Fidelity::Unsupported(reason) = &self.fidelity { Some(reason) } else { None }
     }
 
-    /// The empty prefix if they are not known.
+    /// The key prefixes that the index covers; the empty prefix if its definition cannot be parsed.
     pub fn prefixes(&self) -> Vec<Vec<u8>> {
         self.schema().map_or_else(|_| vec![Vec::new()], |schema| schema.prefixes)
     }
@@ -113,7 +113,8 @@ impl Index {
                 || self.normal_form(is_exact).is_some_and(|form| Some(form) == other.normal_form(is_exact)))
     }
 
-    /// Larder's FT.INFO, which spells defaults out. Unless `is_exact`, it omits what servers report in their own ways.
+    /// The definition as Larder's FT.INFO, which spells out defaults. Unless `is_exact`, it omits the options that
+    /// servers report differently.
     fn normal_form(&self, is_exact: bool) -> Option<bytes::Bytes> {
         let mut schema = self.schema().ok()?;
         schema.hints.retain(|_| is_exact);

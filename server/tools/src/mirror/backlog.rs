@@ -1,31 +1,32 @@
-//! What a mirror has yet to copy, from which its lag follows.
+//! The keys and scans that a mirror has yet to copy, which determine its lag.
 //!
-//! Each piece of work has a time, `since_ns`: the writes for which it stands were all acknowledged later. The target
-//! therefore has every write from before the earliest of these times.
+//! Each work item has a timestamp, `since_ns`: all writes that it covers were acknowledged later. The target therefore
+//! has every write from before the earliest timestamp.
 
 use crate::endpoint::model::{Changes, Key, Scope};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-/// The time of work that may stand for any write, and of work that stands for none that is known.
+/// Special timestamps: of work that may cover writes of any age, and of work that covers no known write.
 pub const UNKNOWN: u64 = 0;
 pub const NO_WRITE: u64 = u64::MAX;
 
-/// Beyond this memory, names give way to a scan. Otherwise short-lived keys would pile up while the target is away.
+/// Maximum memory for queued key names; beyond it, a scan replaces them. Otherwise short-lived keys would pile up while
+/// the target is unreachable.
 const NAME_BYTES_MAX: usize = 256 << 20;
 const NAME_OVERHEAD_BYTES: usize = 200;
-/// More scans than these become one.
+/// Maximum pending scans; beyond it, they are combined.
 const SCANS_MAX: usize = 16;
 
 #[derive(Default)]
 pub struct Backlog {
     /// When the last complete poll began.
     pub polled_ns: u64,
-    /// The waiting keys, each once, and their times.
+    /// The pending keys in order, without duplicates, and their timestamps.
     queue: VecDeque<Key>,
     waiting: HashMap<Key, u64>,
     bytes: usize,
     scans: VecDeque<(Scope, u64)>,
-    /// How much work has each time, including work that is taken and not finished.
+    /// Number of work items per timestamp, including those taken but not finished.
     times: BTreeMap<u64, usize>,
 }
 
@@ -39,7 +40,7 @@ impl Backlog {
         self.queue.len()
     }
 
-    /// How much unfinished work has this time.
+    /// Number of unfinished work items with this timestamp.
     pub fn count_of(&self, since_ns: u64) -> usize {
         self.times.get(&since_ns).copied().unwrap_or(0)
     }
@@ -113,7 +114,7 @@ impl Backlog {
             .and_then(|at| self.scans.remove(at))
     }
 
-    /// Ends a piece of work that was taken.
+    /// Marks a work item with this timestamp as finished.
     pub fn finish(&mut self, since_ns: u64) {
         match self.times.get_mut(&since_ns) {
             Some(count) if *count > 1 => *count -= 1,

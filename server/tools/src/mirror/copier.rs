@@ -1,8 +1,8 @@
 //! The loops of a mirror. One polls the feed into the backlog. One takes keys from it, reads their present state and
 //! writes that to the target (`transfer`). A third reads large values meanwhile (`large`).
 //!
-//! A key never goes back, since a write ends before the next read begins, and a failed write is never repeated: its
-//! keys are read again.
+//! A key at the target never reverts to an older state, since a write ends before the next read begins, and a failed
+//! write is never repeated: its keys are read again.
 
 use super::backlog::{Backlog, NO_WRITE, UNKNOWN};
 use super::large::{Assembly, Lane};
@@ -18,14 +18,14 @@ use tokio::sync::Notify;
 
 pub(super) const SECOND_NS: u64 = 1_000_000_000;
 pub(super) const BATCH_KEYS: usize = 4096;
-/// So many pages of a scan fill a batch.
+/// Pages of the source that are scanned per round, enough to fill a batch.
 const SOURCE_PAGES: usize = 4;
-/// The period of polls while keys change, and otherwise.
+/// Poll intervals: while keys change, and while the source is idle.
 pub(super) const POLL_PERIOD: Duration = Duration::from_millis(20);
 pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(50);
-/// Trouble is shown until it has not recurred for this long.
+/// A copy error is reported until it has not recurred for this long.
 const TROUBLE_NS: u64 = 2 * SECOND_NS;
-/// The time from a scan or an audit to the next audit.
+/// Interval from a scan or an audit to the next audit, which compares a sample of both sides' keys.
 const AUDIT_NS: u64 = 60 * SECOND_NS;
 /// Clocks differ, so an audit ignores what expires this soon.
 const SKEW_MS: u64 = 5000;
@@ -46,14 +46,14 @@ pub struct Report {
     pub scans: u64,
     pub scanned: u64,
     pub evicted: u64,
-    /// How many keys and definitions the target cannot hold, and the first of them with its reason.
+    /// Number of keys and definitions that the target has refused, and the first of them with its reason.
     pub refused: usize,
     pub first_refused: Option<String>,
-    /// Each function library and search index among them.
+    /// The refused function libraries and search indexes.
     pub refused_definitions: Vec<String>,
     /// Why the mirror cannot proceed.
     pub trouble: Option<String>,
-    /// Why the target may differ all the same.
+    /// Why the target may differ from the source even without lag.
     pub drift: Option<String>,
     /// The large key that has waited longest, if that is more than a second.
     pub slowest: Option<Key>,
@@ -62,7 +62,7 @@ pub struct Report {
 #[derive(Default)]
 pub(super) struct State {
     pub backlog: Backlog,
-    /// Keys that are not copied before this time.
+    /// Throttled keys, each with the time before which it is not copied again.
     pub resting: BTreeMap<Key, u64>,
     /// Whether the next tick is due at once.
     is_urgent: bool,
@@ -79,12 +79,12 @@ pub(super) struct State {
     pub deleted: u64,
     /// How many keys are being copied.
     pub in_flight: usize,
-    /// When the last successful renewal of the lease began.
+    /// Start time of the last successful renewal of the mirror lease.
     renewed_ns: u64,
     scans: u64,
     scanned: u64,
     pub health: Health,
-    /// When the mirror began, and the longest time between complete polls that the target has not been told of.
+    /// The mirror's start time, and the longest gap between complete polls since the mirror lease was last renewed.
     started_ns: u64,
     absence_ns: u64,
     pub lane: Lane,
@@ -117,7 +117,7 @@ impl Mirror {
         Self { env, scope, has_lossy_feed, state: Mutex::default(), work: Notify::new(), large_work: Notify::new() }
     }
 
-    /// Lets other keys give way at a full target even before a protected key has been seen.
+    /// Lets unprotected keys be dropped from a full target even before a protected key has been seen.
     pub fn expect_protected_keys(&self) {
         self.state.lock().has_protection = true;
     }
@@ -174,7 +174,7 @@ impl Mirror {
         }
     }
 
-    /// Copies until it is dropped, or returns why it must not go on.
+    /// Runs the mirror until the future is dropped, or returns the reason of a fatal error.
     pub async fn run<S: Store, T: Sink>(&self, feed: &mut impl Feed, sources: [&mut S; 2], target: &mut T) -> String {
         let [source, source_of_large] = sources;
         self.state.lock().started_ns = self.now_ns();
@@ -224,7 +224,7 @@ impl Mirror {
         }
     }
 
-    /// The reason of an error, as `Err` if it ends the mirror.
+    /// An error's reason: `Ok` if the mirror can continue, `Err` if it is fatal. A reset queues a full scan.
     pub(super) fn survive(&self, error: Error) -> std::result::Result<String, String> {
         match error {
             Error::Transient(reason) => Ok(reason),
@@ -249,7 +249,7 @@ pub async fn check_echo(source: &mut impl Store) -> Result<()> {
     }
 }
 
-/// The next keys of a scan that begins again at its end.
+/// The next page of a scan that wraps around at its end.
 pub(super) async fn page<S: Store>(store: &mut S, scope: &Scope, cursor: &mut S::Cursor) -> Result<Vec<Key>> {
     let (keys, more) = store.scan(scope, cursor).await?;
     if !more {
@@ -264,7 +264,7 @@ struct Audit<S, T> {
     source_cursor: S,
     target_cursor: T,
     at_ns: u64,
-    /// The evictions for which a scan was ordered.
+    /// The target's eviction count when the last scan was queued to repair drift.
     evicted: u64,
 }
 
@@ -277,11 +277,11 @@ pub(super) struct Copier<'a, S: Store, T: Sink> {
     /// The definitions that the target was last given.
     definitions: Option<Definitions>,
     ticked_ns: Option<u64>,
-    /// The shortest round, which is about that of the network.
+    /// The shortest read and write of a small batch so far, as an estimate of network latency.
     pub fastest_ns: u64,
     /// The large value that is being written.
     pub assembly: Option<Assembly>,
-    /// Where the next keys are found that a full target can do without.
+    /// Scan position in the target, for finding unprotected keys to delete when it is full.
     pub shed_cursor: T::Cursor,
 }
 
@@ -306,7 +306,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         }
     }
 
-    /// Returns whether it has done anything.
+    /// Runs one round of copying and scanning. Returns whether it made progress.
     async fn round(&mut self) -> Result<bool> {
         let is_urgent = std::mem::take(&mut self.mirror.state.lock().is_urgent);
         if is_urgent || self.ticked_ns.is_none_or(|at_ns| at_ns + SECOND_NS <= self.mirror.now_ns()) {
@@ -324,6 +324,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         Ok(has_advanced)
     }
 
+    /// Renews the mirror lease if the source was unreachable, which checks that no clients have moved to the target.
     /// Must be called between reading from the source and writing to the target.
     pub(super) async fn confirm_claim(&mut self) -> Result<()> {
         if self.contact().absence >= ABSENCE_MIN { self.renew().await } else { Ok(()) }
@@ -355,7 +356,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         Ok(())
     }
 
-    /// The work of each second.
+    /// Runs once a second: renews the mirror lease, copies changed definitions, and audits if that is due.
     async fn tick(&mut self) -> Result<()> {
         let begun_ns = self.mirror.now_ns();
         self.renew().await?;
@@ -372,7 +373,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         if self.is_audit_due() { self.audit().await } else { Ok(()) }
     }
 
-    /// Concludes the last audit, and orders a scan if the target has changed by itself.
+    /// Whether a new audit is due. Queues a scan instead if the target has drifted, or the feed is lossy.
     fn is_audit_due(&mut self) -> bool {
         let (mirror, mut state) = (self.mirror, self.mirror.state.lock());
         let has_evicted = state.health.evicted > self.audit.evicted;
@@ -414,11 +415,12 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         if self.scan.is_none() {
             let mut state = mirror.state.lock();
             let Some((scope, since_ns)) = state.backlog.take_scan() else { return Ok(false) };
-            // The scan finds those again that still exist.
+            // Forget per-key state in the scope: the scan finds the keys again if they still differ.
             state.refused.retain(|key, _| !scope.contains(key));
             state.suspects.retain(|key| !scope.contains(key));
             state.lane.bases.retain(|key, _| !scope.contains(key));
-            // A value that is still on its way would be on neither side for the scan.
+            // Requeue large values in flight: the scan would miss a key that was deleted at the source, and has not
+            // reached the target yet.
             for key in Vec::from_iter(state.lane.keys().map(|(_, key)| key.clone()).filter(|key| scope.contains(key))) {
                 state.backlog.add_key(key, since_ns);
             }

@@ -11,7 +11,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, Hash};
 /// Expiry times that were transferred as relative TTLs, as before Redis 7, differ by less than this.
 const TTL_TOLERANCE_MS: u64 = 1000;
 
-/// The terms of a comparison.
+/// The parameters of a comparison.
 #[derive(Debug, Clone, Copy)]
 pub struct Equality {
     pub tolerance: Tolerance,
@@ -49,14 +49,14 @@ impl Equality {
         one == other || self.tolerance != Tolerance::Exact && one.zip(other).is_some_and(|(a, b)| is_near(a, b))
     }
 
-    /// Compares all but the deadlines of the keys. Attributes count only if both sides have them.
+    /// Compares everything but the keys' expiry times. Attributes count only if both sides have them.
     pub fn is_same_value(self, one: &Item, other: &Item) -> bool {
         let decoded = || self.decode(one, |one| self.decode(other, |other| self.is_same_decoded(one, other)));
         one.attributes.zip(other.attributes).is_none_or(|(one, other)| one == other)
             && (one.payload == other.payload || decoded() == Some(Some(true)))
     }
 
-    /// Changes with the value. The payload also changes without a write, as when a hash table is resized.
+    /// A hash of the decoded value. The raw payload can change without a write, as when a hash table is resized.
     pub fn digest(self, item: &Item) -> u64 {
         self.decode(item, |value| digest(value)).unwrap_or_else(|| digest(&item.payload))
     }
@@ -73,7 +73,7 @@ impl Equality {
         }
     }
 
-    /// Calls `inspect` with the parts of a value that count, if it can be decoded.
+    /// Calls `inspect` with the canonical value, stripped of what the comparison ignores. `None` if decoding fails.
     fn decode<T>(self, item: &Item, inspect: impl FnOnce(&CanonicalValue<'_>) -> T) -> Option<T> {
         let rewritten = portable(&item.payload);
         let mut value = CanonicalValue::of(rewritten.as_deref().unwrap_or(&item.payload))?;
@@ -105,7 +105,8 @@ pub fn is_similar_document(one: &[u8], other: &[u8]) -> bool {
     one == other || parse(one).zip(parse(other)).is_some_and(|(one, other)| same_json(&one, &other))
 }
 
-/// Redis reorders members when one is deleted, and prints the narrow floats of its arrays rounded.
+/// JSON equality that ignores member order and float rounding in arrays: Redis reorders members when one is deleted,
+/// and prints the low-precision floats of its arrays rounded.
 fn same_json(one: &serde_json::Value, other: &serde_json::Value) -> bool {
     use serde_json::Value::{Array, Object};
     match (one, other) {
@@ -129,14 +130,14 @@ fn rounds_to(exact: f64, short: f64) -> bool {
         && steps.iter().any(|step| (short / step).round_ties_even() * step == exact)
 }
 
-/// A number in one notation, whatever server has written it.
+/// Normalizes the notation of a number, which differs between servers. Other text is unchanged.
 pub fn same_number(text: Vec<u8>) -> Vec<u8> {
     let number = std::str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok());
     // Adding 0 turns -0 into 0.
     number.map_or(text, |number| (number + 0.0).to_string().into_bytes())
 }
 
-/// The texts of a reply, one after the other.
+/// Appends the scalar values of a reply to `out`, depth first.
 pub fn flatten(value: &Value, out: &mut Vec<Vec<u8>>) {
     match (value.as_slice(), value.as_bytes()) {
         (Some(values), _) => values.iter().for_each(|value| flatten(value, out)),
@@ -156,7 +157,7 @@ mod tests {
         Item { payload: larder_rdb::seal(writer).into(), ..Item::default() }
     }
 
-    /// Fields and their deadlines; 0 is none.
+    /// A hash with these fields and expiry times; 0 means no TTL.
     fn hash(fields: &[(&str, u64)]) -> Item {
         let mut writer = Writer::new(larder_rdb::TYPE_HASH_METADATA_PRE_GA);
         writer.length(fields.len() as u64);

@@ -1,6 +1,7 @@
-//! The lane of large values. They are read beside the batches of other keys, and written in parts between those.
+//! The *lane*: a separate queue for large values. They are read concurrently with the batches of other keys, and
+//! written in chunks between those batches.
 //!
-//! No batch copies a key while it is in the lane, so it never goes back.
+//! No batch copies a key while it is in the lane, so the key never reverts to an older state.
 
 use super::copier::{Copier, IDLE_PERIOD, Mirror, SECOND_NS, State};
 use super::sink::{Sink, Written};
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// No further value is read while so many bytes wait to be written.
 const READY_BYTES: usize = 4 << 20;
-/// Values up to this size are written whole, and together.
+/// Values up to this size are written whole, several in one batch.
 const WHOLE_BYTES_MAX: usize = 1 << 20;
 const BASES_MAX: usize = 4096;
 
@@ -20,7 +21,7 @@ pub(super) struct Assembly {
     item: Option<Item>,
     unreadable: Option<String>,
     base: Option<Base>,
-    /// The time of its reads and writes so far.
+    /// Time spent reading and writing the value so far.
     took_ns: u64,
 }
 
@@ -32,11 +33,11 @@ impl Assembly {
 
 #[derive(Default)]
 pub(super) struct Lane {
-    /// All keys in the lane, with their times in the backlog.
+    /// All keys in the lane, with their backlog timestamps.
     times: BTreeMap<Key, u64>,
     unread: VecDeque<Key>,
     ready: VecDeque<Assembly>,
-    /// Keys that are not copied whole before this time.
+    /// Throttled keys, each with the time before which it is not copied whole again.
     rests: BTreeMap<Key, u64>,
     pub bases: BTreeMap<Key, Base>,
 }
@@ -54,7 +55,7 @@ impl Lane {
         self.times.iter().map(|(key, since_ns)| (*since_ns, key))
     }
 
-    /// Takes over a piece of the backlog's work.
+    /// Takes over a key from the backlog, whose timestamp stays unfinished until the key leaves the lane.
     pub fn add(&mut self, key: Key, since_ns: u64) {
         self.times.insert(key.clone(), since_ns);
         self.unread.push_back(key);
@@ -84,14 +85,14 @@ impl State {
         self.backlog.finish(since_ns);
     }
 
-    /// Ends the write of a large value. Without a result it has failed.
+    /// Ends the write of a large value. `written` is `None` if the write failed.
     fn conclude(&mut self, assembly: Assembly, written: Option<Written>, now_ns: u64) {
         let until_ns = now_ns + rest_ns(assembly.bytes(), assembly.took_ns);
         let Assembly { key, item, unreadable, base, .. } = assembly;
         self.lane.rests.retain(|_, until_ns| *until_ns > now_ns);
         self.lane.rests.insert(key.clone(), until_ns);
         if let Some(base) = base.filter(|_| written == Some(Written::Done)) {
-            // The source keeps fewer cursors than this.
+            // The source keeps fewer value cursors than `BASES_MAX`, so some of these bases are stale.
             if self.lane.bases.len() >= BASES_MAX {
                 self.lane.bases.clear();
             }
@@ -104,7 +105,7 @@ impl State {
 }
 
 impl Mirror {
-    /// Reads the lane's keys until it is dropped, or returns why the mirror must not go on.
+    /// Reads the lane's values until the future is dropped, or returns the reason of a fatal error.
     pub(super) async fn read_large_values(&self, source: &mut impl Store) -> String {
         loop {
             let Some(key) = self.state.lock().lane.next_unread() else {
@@ -147,7 +148,7 @@ impl Mirror {
 }
 
 impl<S: Store, T: Sink> Copier<'_, S, T> {
-    /// Writes the next part of a value, or several shorter values. Returns whether there was any.
+    /// Writes the next chunk of a large value, or several smaller values whole. Returns whether there was work.
     pub(super) async fn write_large(&mut self) -> Result<bool> {
         let mirror = self.mirror;
         if self.assembly.is_none() && mirror.state.lock().lane.ready.is_empty() {

@@ -18,7 +18,7 @@ pub const REQUIREMENT: &str = "every node of the source needs the setting notify
 
 /// The channels of both flags, `K` and `E`.
 const PATTERN: &[u8] = b"__key*@*__:*";
-/// How often a server is asked for changes that it does not announce.
+/// Interval of the checks for changes that cause no notification, such as a flush or a failover.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// How many checks a server that hides its setting must pass before its notifications are relied on.
 const TRIAL_CHECKS: u8 = 2;
@@ -27,10 +27,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Memory for one server's notifications in one poll, and what each takes beside its key's name.
 const BYTES_MAX: usize = 32 << 20;
 const KEY_BYTES: usize = 64;
-/// Commands that always cause an event, and its name. They reveal a setting that omits their type.
+/// Commands that always cause an event, each with the event's name. A missing event reveals that
+/// `notify-keyspace-events` omits its class.
 const WITNESSES: [(&str, &str); 6] =
     [("setex", "set"), ("incr", "incrby"), ("hset", "hset"), ("lpush", "lpush"), ("rpush", "rpush"), ("xadd", "xadd")];
-/// Commands that count as writes, and are not announced under any setting.
+/// Commands that count as writes, but cause no notification under any setting.
 const FLUSHES: [&str; 3] = ["flushall", "flushdb", "swapdb"];
 const UNANNOUNCED: [&str; 7] =
     ["xack", "xreadgroup", "xclaim", "xautoclaim", "pfcount", "function|load", "function|delete"];
@@ -40,9 +41,9 @@ pub struct NotificationFeed {
     origin: Origin,
     primaries: Primaries,
     located: Instant,
-    /// Empty after a poll that has failed or was cancelled.
+    /// One subscription per primary. Empty after a failed or cancelled poll.
     subscriptions: Vec<Subscription>,
-    /// From an attempt to subscribe until the next complete poll.
+    /// Whether notifications may have been missed, so that the next complete poll requests a scan.
     needs_scan: bool,
     /// Why the last subscriptions ended.
     trouble: String,
@@ -63,12 +64,12 @@ impl NotificationFeed {
         Ok(feed)
     }
 
-    /// Whether all primaries have shown their setting.
+    /// Whether all primaries have reported their `notify-keyspace-events`.
     pub fn is_setting_known(&self) -> bool {
         self.subscriptions.iter().all(|one| one.state.flags.is_some())
     }
 
-    /// Asks the given address, or else another node of its Redis Cluster.
+    /// Finds the primaries through the given address, or else through another node of its Redis Cluster.
     async fn find_primaries(&self) -> std::result::Result<Primaries, String> {
         let reason = match self.origin.primaries().await {
             Ok(found) => return Ok(found),
@@ -83,7 +84,7 @@ impl NotificationFeed {
         Err(reason)
     }
 
-    /// The keys that have changed; `None` while a server is on trial.
+    /// The keys that have changed; `None` until every server has passed its `TRIAL_CHECKS`.
     async fn receive(&mut self) -> std::result::Result<Option<Vec<Key>>, String> {
         let mut all = std::mem::take(&mut self.subscriptions);
         if all.is_empty() {
@@ -136,12 +137,12 @@ type Received<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Syn
 struct Subscription {
     server: Server,
     connection: Connection,
-    /// As of the last check.
+    /// The server's state at the last check.
     state: ServerState,
     checked: Instant,
     trial_checks: u8,
     was_flushed: bool,
-    /// Whether a write was announced since the last check, and the events of [`WITNESSES`] that ever were.
+    /// Whether a write was notified since the last check, and which events of [`WITNESSES`] have ever arrived.
     has_writes: bool,
     events: BTreeSet<&'static str>,
     keys: HashSet<Key>,
@@ -171,7 +172,7 @@ impl Subscription {
     }
 
     async fn poll(&mut self) -> Received<HashSet<Key>> {
-        // The reply comes behind the notifications of all earlier writes.
+        // The reply to PING arrives after the notifications of all earlier writes.
         self.connection.send(&[b"PING"])?;
         let (sent, mut reply) = (Instant::now(), None);
         while reply.is_none() {
@@ -192,7 +193,7 @@ impl Subscription {
     /// Takes the messages that have arrived.
     fn drain(&mut self) -> Received<()> {
         while let Some(message) = self.connection.receive_push().now_or_never().transpose()? {
-            // The import's own reads of deleted keys are misses.
+            // Ignore `keymiss` events, which the import's own reads of deleted keys cause.
             let Some((key, event)) = parse(&message).filter(|(_, event)| *event != b"keymiss") else { continue };
             self.has_writes |= !matches!(event, b"expired" | b"hexpired" | b"evicted" | b"new");
             self.events.extend(WITNESSES.iter().map(|(_, name)| *name).find(|name| name.as_bytes() == event));
@@ -241,7 +242,7 @@ struct ServerState {
     /// The value of `notify-keyspace-events`.
     flags: Option<String>,
     info: String,
-    /// Facts that change when keys may have changed without a notification.
+    /// The server's role, replication id and slot map. If these change, keys may have changed without a notification.
     history: BTreeSet<String>,
 }
 

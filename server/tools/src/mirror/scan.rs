@@ -60,7 +60,7 @@ impl<S: Store, T: Store> Scan<S, T> {
         let before = self.page.len();
         let Differences { mut keys, large } = differing(&mut self.page, source, target, 0).await?;
         keys.extend(large);
-        // Copying needs no comparison, and retries by itself.
+        // If every key was deferred, return the page uncompared: copying needs no comparison, and has its own retries.
         if self.page.len() == before {
             keys.append(&mut self.page);
         }
@@ -71,7 +71,7 @@ impl<S: Store, T: Store> Scan<S, T> {
 #[derive(Default)]
 pub struct Differences {
     pub keys: Vec<Key>,
-    /// These were not compared, since that would take as long as copying them.
+    /// Keys with large values. They were not compared, since that would take as long as copying them.
     pub large: Vec<Key>,
 }
 

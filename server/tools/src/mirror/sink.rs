@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Written {
     Done,
-    /// It had no effect, and may succeed later, as after OOM.
+    /// The write had no effect, and may succeed later, as after OOM.
     Deferred(String),
     /// The target cannot hold the value. Its earlier value was deleted.
     Refused(String),
@@ -32,30 +32,31 @@ pub trait Sink: Store {
     /// Makes the function libraries and search indexes equal to these. Returns why some were refused.
     async fn set_definitions(&mut self, definitions: &Definitions) -> Result<Vec<String>>;
 
-    /// Takes a short step towards storing a large item, and returns the result after the last one. Other keys may be
-    /// written in between. After an error, it must begin again.
+    /// Writes the next chunk of a large item, and returns the result after the last chunk. Other keys may be written in
+    /// between. After an error, the item must be written from its start.
     async fn write_part(&mut self, key: &Key, item: &Item, _is_first: bool) -> Result<Option<Written>> {
         Ok(self.write(&[(key.clone(), Some(item.clone()))]).await?.pop())
     }
 
-    /// Applies updates to keys that are as their bases say. Returns each new length; `None` if it must be copied whole.
+    /// Patches keys that match their [`Base`]. Returns each new length; `None` if a key must be copied whole.
     async fn update(&mut self, updates: &[(Key, Base, Update)]) -> Result<Vec<Option<u64>>> {
         Ok(vec![None; updates.len()])
     }
 
-    /// Renews the lease, about once a second. Fails for good if clients may have moved here from an absent source.
+    /// Renews the mirror lease, about once a second. Fails fatally if clients may have moved to the target while the
+    /// source was unreachable.
     async fn keep_alive(&mut self, source: Contact) -> Result<Health>;
 }
 
-/// A source that is silent for this long may have lost its clients to the target.
+/// If the source is silent for this long, its clients may have moved to the target.
 pub const ABSENCE_MIN: Duration = Duration::from_secs(1);
 
-/// How a mirror has been in touch with its source.
+/// The state of a mirror's connection to its source, and of its copy.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Contact {
     /// The time since the last complete poll began.
     pub silence: Duration,
-    /// The longest such time since the lease was last renewed.
+    /// The longest `silence` since the mirror lease was last renewed.
     pub absence: Duration,
     pub lag: Option<Duration>,
     /// Whether the target lacks keys whatever the lag, as for want of memory.
@@ -65,10 +66,10 @@ pub struct Contact {
 /// What a target's counters say.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Health {
-    /// How many keys it has evicted since it was claimed.
+    /// Number of keys that the target has evicted since it was claimed.
     pub evicted: u64,
-    /// The sum of its servers' limits.
+    /// The sum of `maxmemory` over the target's servers.
     pub maxmemory: u64,
-    /// Whether clients have written there lately.
+    /// Whether clients have written to the target recently.
     pub has_writers: bool,
 }

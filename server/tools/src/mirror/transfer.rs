@@ -6,16 +6,16 @@ use super::sink::{Sink, Written};
 use crate::endpoint::model::{Base, Item, Key, Read, Result, Store};
 use larder_base::planted::{Bug, planted};
 
-/// A key of this size rests after each copy, so that it takes at most a tenth of the time.
+/// A key of at least this size is throttled after each copy, so that it takes at most a tenth of the mirror's time.
 const LARGE_BYTES: usize = 64 << 10;
 const REST_FACTOR: u64 = 9;
-/// A copy that takes longer than this for each byte has waited for something else, such as a failover.
+/// Cap on the copy time per byte used for throttling. A slower copy has waited for something else, such as a failover.
 const BYTE_NS_MAX: u64 = 1000;
 /// How many long lists and streams are updated in one batch.
 const UPDATES_MAX: usize = 16;
-/// A key that outgrows so many updates in a row is copied whole, which always ends.
+/// Maximum consecutive partial updates of a key. Beyond it, the key is copied whole, which always terminates.
 const PARTIAL_UPDATES_MAX: u32 = 256;
-/// The time that a byte of a stream's outline takes on both sides.
+/// Estimated time per byte of a stream's outline, at source and target together, for throttling.
 const OUTLINE_BYTE_NS: u64 = 50;
 
 /// What has become of a key in a batch.
@@ -27,7 +27,7 @@ enum Fate {
     Done,
 }
 
-/// How long a key rests after a copy that took `took_ns`.
+/// How long a key is throttled after a copy that took `took_ns`.
 pub(super) fn rest_ns(bytes: usize, took_ns: u64) -> u64 {
     REST_FACTOR * took_ns.min(BYTE_NS_MAX * bytes as u64)
 }
@@ -37,7 +37,7 @@ pub(super) fn size_of_item(item: Option<&Item>) -> usize {
 }
 
 impl State {
-    /// Omits a key that gives way to protected ones. Its earlier value at the target would be stale.
+    /// Turns an unprotected key into `Omitted` while the target is full, so that its stale value there is deleted.
     pub(super) fn admit(&mut self, read: Read) -> Read {
         match read {
             Read::Present(Item { is_protected, .. }) | Read::Large { is_protected } => {
@@ -58,7 +58,7 @@ impl State {
                     self.needs_room |= item.is_some_and(|item| item.is_protected);
                 }
                 self.copy_trouble = Some((format!("the target: {reason}"), now_ns));
-                // Otherwise such keys would fill every read, ahead of the deletes that make room.
+                // Delay the retry, or deferred keys would fill every read, ahead of the deletes that make room.
                 self.resting.entry(key).or_insert(now_ns + if gives_way { SECOND_NS / 10 } else { SECOND_NS });
                 return false;
             }
@@ -73,7 +73,8 @@ impl State {
     }
 }
 
-/// The item to write for a key that was read, and why it counts as refused. `None` if there is nothing to write.
+/// The item to write for a read (`None` deletes the key), and the reason if the key is unreadable. The result is `None`
+/// for a deferred or large value.
 pub(super) fn to_write(read: Read) -> Option<(Option<Item>, Option<String>)> {
     match read {
         Read::Deferred | Read::Large { .. } => None,
@@ -92,7 +93,7 @@ pub(super) fn unless_unreadable(written: Written, unreadable: Option<String>) ->
 }
 
 impl<S: Store, T: Sink> Copier<'_, S, T> {
-    /// Returns whether it has advanced.
+    /// Copies one batch of keys from the backlog. Returns whether it made progress.
     pub(super) async fn copy(&mut self) -> Result<bool> {
         let begun_ns = self.mirror.now_ns();
         let (times, keys): (Vec<_>, Vec<_>) = {
@@ -129,7 +130,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         advanced
     }
 
-    /// Sends only the changes of the keys that have a base. A base returns only once the target has confirmed them.
+    /// Patches the keys that have a `Base`. A key gets its next base only once the target has confirmed the patch.
     async fn update(&mut self, keys: &[Key], fates: &mut [Fate]) -> Result<bool> {
         let (mirror, mut updates, mut places) = (self.mirror, Vec::new(), Vec::new());
         let based = {
@@ -214,7 +215,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         Ok(has_advanced)
     }
 
-    /// If a protected key waits for memory, copies a page of the target's keys again. That deletes the unprotected.
+    /// If a protected key waits for memory, requeues a page of the target's keys, which deletes the unprotected ones.
     pub(super) async fn shed(&mut self) -> Result<()> {
         if std::mem::take(&mut self.mirror.state.lock().needs_room) {
             let keys = page(self.target, &self.mirror.scope, &mut self.shed_cursor).await?;

@@ -41,7 +41,7 @@ pub fn with_help(program: &Command, mut line: Vec<OsString>) -> Vec<OsString> {
     line
 }
 
-/// The address and the login. A flag wins over the part of a URL, and that over a `variable` of the environment.
+/// Reads the address and the credentials. Flags override the URL, which overrides environment variables.
 pub(super) fn read(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> Result<Url, String> {
     let given = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
     let node = given("ADDRESS").or_else(|| given("node")).unwrap_or_default();
@@ -65,7 +65,7 @@ pub(super) fn read(matches: &ArgMatches, variable: impl Fn(&str) -> Option<Strin
         && let Some(shared) = variable("REDISCLI_AUTH").filter(|shared| !shared.is_empty())
     {
         *password = Some(shared);
-        // It may be meant for another server. With a user's name, AUTH succeeds where no password is needed.
+        // `REDISCLI_AUTH` may be meant for another server. With a user name, AUTH succeeds where no password is needed.
         user.get_or_insert_with(|| "default".to_owned());
     }
     Ok(url)

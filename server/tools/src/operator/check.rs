@@ -12,7 +12,7 @@ fn lacks_majority(status: &Status, partition: usize) -> bool {
     replicas.is_some_and(|replicas| 2 * replicas.iter().filter(is_reached).count() <= replicas.len())
 }
 
-/// Compares the replicas of each partition in turn. One that cannot be compared does not keep the others from it.
+/// Compares the replicas of each partition in turn. A partition that cannot be compared does not stop the check.
 pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     let status = remote.status().await?;
     if let Some(upgrade) = status.upgrade().filter(|_| status.level < FeatureLevel::REPLICA_CHECK.0) {
@@ -26,7 +26,7 @@ pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     let (mut checks, mut errors) = (Vec::new(), Vec::new());
     for partition in 0..status.partitions.len() {
         let words = ["LARDER", "CHECK", &partition.to_string(), "JSON", "REPAIR"];
-        // A node waits ten seconds for a leader. Once is enough.
+        // A node waits ten seconds for a leader, so after the first error, skip partitions without a majority.
         let reply = match !errors.is_empty() && lacks_majority(&remote.status().await?, partition) {
             true => Err(failed(format!("partition {partition} has no majority: see larder status"))),
             false => remote.call(&words[..4 + usize::from(repair)]).await,

@@ -62,8 +62,8 @@ const PRINTED_MAX: usize = 10_000;
 struct Printed(BTreeMap<String, UnixMs>);
 
 impl Printed {
-    /// Returns those that are new. An id with an earlier time is another node's observation of the same event. With a
-    /// later time it is a new event: ids are used again once the log has lost them, as when all nodes restart.
+    /// Returns the unprinted events. A known id with an earlier time is another node's view of the same event. With a
+    /// later time it is a new event: ids are reused once the log has lost them, as when all nodes restart.
     fn add(&mut self, mut events: Vec<Event>) -> Vec<Event> {
         if self.0.len() > PRINTED_MAX && !events.is_empty() {
             let present: BTreeSet<&String> = events.iter().map(|event| &event.id).collect();

@@ -43,7 +43,7 @@ fn check_arguments(matches: &ArgMatches, path: &str) -> Outcome {
 }
 
 async fn to_file(remote: &Remote, matches: &ArgMatches, path: &str) -> Outcome {
-    // The header has the lowest version that fits, which is known only at the end.
+    // A pipe needs a temporary file: the header has the lowest RDB version that fits, which is known only at the end.
     let pipe = open_pipe(Path::new(path))?;
     let spool = pipe.as_ref().map(|_| tempfile::tempdir()).transpose().map_err(failed)?;
     let file = spool.as_ref().map_or_else(|| PathBuf::from(path), |directory| directory.path().join("export.rdb"));
@@ -92,9 +92,9 @@ async fn to_file(remote: &Remote, matches: &ArgMatches, path: &str) -> Outcome {
 /// Summary of an exported file.
 struct ExportSummary {
     keys: u64,
-    /// Which servers cannot load it.
+    /// Warnings about servers that cannot load the file.
     warnings: Vec<&'static str>,
-    /// The documents that keep Redis from loading it.
+    /// Keys of JSON documents that are nested too deeply for Redis to load the file.
     too_deep: Vec<String>,
 }
 

@@ -220,7 +220,7 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
         compared.inspect(|found| say(format_args!("values compared: {}", found.values)));
     }
     stats.notes().for_each(report_warning);
-    // No failure: the source may be in use.
+    // Differences are only a warning, since the source may be in use.
     if let Some(differences) = compared.and_then(Comparison::differences) {
         report_warning(format!("{differences}. Was anything written meanwhile, or here before, or evicted?"));
     }
@@ -351,7 +351,7 @@ async fn copy_keys(
     Ok(())
 }
 
-/// SCAN may return a key twice.
+/// Stores one key. `is_repeated` marks a key that SCAN has returned before, so that it is counted once.
 async fn store(target: &mut Target, key: &Key, item: Item, is_repeated: bool) -> Outcome {
     if target.database != u64::from(key.database) {
         target.select(key.database.into()).await?;

@@ -24,7 +24,7 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// How long a mirror that is finishing may be in trouble, or do nothing.
+/// How long a finishing mirror may make no progress: with an error, and without one.
 const TROUBLE_MAX: Duration = Duration::from_secs(30);
 const STALL_MAX: Duration = Duration::from_secs(300);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ pub(super) struct Job {
     pub source: Endpoint,
     pub target: Endpoint,
     pub claim: Claim,
-    /// The name in the source's status.
+    /// The mirror's name in the source's status.
     pub name: Option<String>,
     pub follows: bool,
     pub is_import: bool,
@@ -44,7 +44,7 @@ pub(super) struct Job {
     pub is_dry_run: bool,
 }
 
-/// What a mirror from `source` asks of its target, by the flags of its command.
+/// Builds a mirror's claim on its target from the command's flags, and pins `source`.
 pub(super) async fn claim_of(source: &mut Endpoint, scope: Scope, matches: &ArgMatches) -> Result<Claim, Error> {
     let [replace, accept_loss] = ["replace", "accept-loss"].map(|flag| matches.get_flag(flag));
     let uptime = source.instance().field::<u64>("uptime_in_seconds");
@@ -200,7 +200,7 @@ async fn until_finished(mirror: &Mirror, follows: bool, is_import: bool, signals
         report_warning("finishing once the rest is copied. Another Ctrl-C stops at once".into());
     }
     let catching_up = async {
-        // A long scan leaves a backlog of its own.
+        // Wait for the first scan before catching up, since changes pile up while it runs.
         while mirror.report().synced_ns.is_none() {
             sleep(SHOW_PERIOD).await;
         }
@@ -218,7 +218,7 @@ async fn stall(mirror: &Mirror) -> String {
     let (mut last, mut advanced) = (None, Instant::now());
     loop {
         let Report { synced_ns, scanned, copied, trouble, .. } = mirror.report();
-        // During trouble, other keys may still be copied.
+        // While there is an error, copying other keys does not count as progress.
         let now = (synced_ns.filter(|_| trouble.is_none()), scanned, if trouble.is_none() { copied } else { 0 });
         if last.replace(now) != Some(now) {
             advanced = Instant::now();

@@ -27,7 +27,7 @@ pub(super) fn refusal(report: &Report) -> Option<String> {
         .map(|first| format!("the target cannot hold {} of the values; {first}", report.refused))
 }
 
-/// What needs an operator.
+/// The most urgent problem that needs an operator's attention.
 fn problem(report: &Report) -> Option<String> {
     report.trouble.clone().or_else(|| report.drift.clone()).or_else(|| refusal(report))
 }
@@ -111,7 +111,7 @@ impl Reporter {
         }
     }
 
-    /// A mirror that has not finished stays in the status, with its reason.
+    /// Removes a finished mirror from the source's status. A failed one stays there, with its reason.
     pub async fn end(&mut self, mirror: &Mirror, outcome: &Outcome) -> Result<(), Error> {
         match (outcome, &self.name) {
             (Err(error), _) => self.send(&mirror.report(), &error.reason).await,

@@ -193,7 +193,7 @@ impl Remote {
     }
 }
 
-/// A node's status, and what only the cluster's keys say.
+/// A node's status, and the standby state that is read from a mirror's marker key.
 #[derive(serde::Serialize)]
 struct ShownStatus<'a> {
     #[serde(flatten)]
@@ -271,7 +271,7 @@ async fn health(remote: &Remote) -> Outcome {
     Ok(())
 }
 
-/// Merges the keys or splits them again, and prints the resulting mode.
+/// Sets single-partition, sharded or automatic mode, and prints the result.
 async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     remote.call(&["LARDER", "KEYS", place]).await?;
     if place == "together" {
@@ -301,7 +301,7 @@ async fn until_single_partition(remote: &mut Remote) -> Outcome {
             progress.end();
             return Ok(());
         }
-        // The merge may be reported a moment after the last move.
+        // The switch to single-partition mode may be reported a moment after the last move.
         idle_polls = if status.colocating { 0 } else { idle_polls + 1 };
         if idle_polls > FAILURES_MAX {
             return Err(failed("keys stay spread: another request has cancelled the merge"));
@@ -381,7 +381,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
     if node.state == "left" {
         return Err(failed(format!("{} is drained already and may be stopped", short(&node))));
     }
-    // A node of an earlier version does not know this.
+    // Ignore errors: nodes of earlier versions do not know LARDER PLAN.
     let planned = remote.call(&["LARDER", "PLAN", "DRAIN", &node.id, "JSON"]).await;
     let planned = planned.ok().and_then(|text| serde_json::from_str::<Plan>(&text).ok()).unwrap_or_default();
     planned.notes.iter().for_each(|note| drop(writeln!(std::io::stderr(), "note: {note}")));

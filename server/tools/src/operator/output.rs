@@ -22,7 +22,7 @@ pub(super) fn open_pipe(path: &Path) -> Result<Option<File>, ExitError> {
     }
 }
 
-/// Prints a command's result. A pipe may be standard output.
+/// Prints a command's result; to standard error if the data goes to a pipe, which may be standard output.
 pub(super) fn summarize(summary: String, is_piped: bool) {
     if is_piped { report_warning(summary) } else { say(summary) }
 }

@@ -14,7 +14,7 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// Writes nothing.
+    /// Counts the target's keys, and those that `--replace` would delete. Writes nothing.
     pub async fn count(
         source: &mut Endpoint,
         target: &mut Endpoint,

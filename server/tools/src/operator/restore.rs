@@ -100,7 +100,7 @@ async fn restore_data(
         client.call(&[b"FLUSHALL"]).await?;
         client.call(&[b"FUNCTION", b"FLUSH"]).await?;
     }
-    // Keys that were there before are not looked for afterwards, so only the nodes can say whether some were evicted.
+    // The check below covers only the file's keys, so evictions of existing keys show only in the nodes' counters.
     let evictions = if existing == Existing::Merge { Some(client.evictions().await) } else { None };
     let bar = |title| move |keys| progress.show_bar(title, keys, archive.keys, format_args!("{keys} keys"));
     // Indexes come first, so that the checks below see the effect of their memory.

@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// Characters of a bar. With them a line fits into 80 columns.
+/// Width of a progress bar, chosen so that its line fits into 80 columns.
 const BAR_WIDTH: u64 = 20;
 /// How often a bar is drawn: on a terminal, and in a log.
 const BAR_PERIOD: Duration = Duration::from_millis(100);
@@ -15,7 +15,7 @@ const BAR_PERIOD_IN_LOG: Duration = Duration::from_secs(10);
 /// Delay before the remaining time is estimated, since the speed is unknown at first.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(2);
 
-/// Whether text can be written over. A terminal that is called dumb shows control characters as they are.
+/// Whether output can be redrawn in place. With `TERM=dumb`, escape sequences would be shown literally.
 fn can_overwrite(out: &impl IsTerminal) -> bool {
     out.is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }
@@ -84,7 +84,7 @@ impl Progress {
         self.last.replace(text.to_string());
         let (text, mut out) = (printable_lines(text), io::stderr().lock());
         let _ = match self.terminal {
-            // Without wrapping, so that a narrow terminal has one line to write over, too.
+            // Disable line wrapping, so that the text stays on one line in a narrow terminal and can be overwritten.
             true => write!(out, "\r\x1b[K\x1b[?7l{text}\x1b[?7h").and_then(|()| out.flush()),
             false => writeln!(out, "{text}"),
         };

@@ -36,7 +36,7 @@ impl Signals {
         })
     }
 
-    /// For work that must end even without a terminal. Both the shell and the kernel may send SIGHUP.
+    /// Ignores SIGHUP, for work that must finish even without a terminal. Both the shell and the kernel may send one.
     pub fn ignore_hangups(&mut self) {
         self.hangup = None;
     }

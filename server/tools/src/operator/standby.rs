@@ -16,19 +16,19 @@ use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
 
-/// The status must not wait for a partition that has no leader.
+/// Timeout for reading the marker: `larder status` must not wait for a partition that has no leader.
 const MARKER_TIMEOUT: Duration = Duration::from_millis(500);
-/// A mirror renews its marker each second.
+/// Marker age at which its mirror counts as not running. A mirror renews its marker each second.
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
-/// What a marker says. The times are by the clocks of this machine and of the mirror's.
+/// A standby's state, from its marker. The times compare this machine's clock with the mirror's.
 #[derive(Serialize)]
 pub(super) struct Standby {
     source: String,
     /// `None` before the first scan has ended, and for a mirror of version 0.4.
     lag_ms: Option<u64>,
     is_mirror_running: bool,
-    /// Which keys it lacks whatever the lag.
+    /// Which keys the standby lacks regardless of lag.
     lacks: Option<&'static str>,
 }
 
@@ -44,7 +44,7 @@ impl Standby {
         Self { source: marker.source.clone(), lag_ms, lacks, is_mirror_running: marker.age() < SILENT_AFTER }
     }
 
-    /// `None` also if the user may not read all keys.
+    /// Reads the cluster's marker. `None` if it is absent or unreadable, as for a user who may not read all keys.
     pub async fn find(remote: &mut Remote) -> Option<Self> {
         let (mut connection, request) =
             (remote.connection.take()?, wire::read_request(&[Key::new(0, MARKER_KEY.as_bytes())]));
@@ -75,7 +75,7 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let origin = match matches.get_one::<String>("URL") {
         Some(url) => origin_of(matches, url)?,
         None => {
-            // Its errors name the flags for the node's password and TLS.
+            // PING first: the errors of `Remote` name the flags for the node's password and TLS.
             remote.call(&["PING"]).await?;
             Origin { server: remote.server(), master_name: None }
         }

@@ -17,7 +17,7 @@ const MEMBERS_PERIOD: Duration = Duration::from_secs(5);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Servers before Redis 7 take one section at a time.
 const SECTIONS: [&str; 4] = ["server", "stats", "commandstats", "memory"];
-/// A process that has not answered for this long has gone.
+/// A server process that has not answered for this long counts as gone.
 const ABSENT_AFTER: Duration = Duration::from_secs(15);
 
 /// The commands that write keys, as INFO names them. A command with subcommands stands for those, too.
@@ -42,7 +42,7 @@ fn calls_of_writes(text: &str) -> Option<u64> {
     let calls = text.lines().filter_map(|line| line.strip_prefix("cmdstat_")?.split_once(":calls="));
     let writes = calls.filter(|(name, _)| WRITES.contains(name.to_ascii_lowercase().as_str()));
     let sum = writes.map(|(_, rest)| rest.split(',').next()?.parse::<u64>().ok()).sum();
-    // The question itself is counted, so a server that keeps statistics has some.
+    // INFO itself is counted, so a text without `cmdstat_` means that the server keeps no statistics.
     if text.contains("cmdstat_") { sum } else { None }
 }
 
@@ -51,7 +51,8 @@ pub struct Counters {
     /// The evictions of each process, and when it last answered.
     processes: BTreeMap<String, (u64, Instant)>,
     health: Health,
-    /// Each node of a Larder counts by itself. The others are asked in the background, since they may be down.
+    /// Pending INFO queries. Each Larder node has its own counters; the other nodes are asked in the background, since
+    /// they may be down.
     queries: JoinSet<Option<String>>,
     queried: Option<Instant>,
 }
@@ -70,7 +71,8 @@ impl Counters {
         self.queries = JoinSet::new();
     }
 
-    /// Only if it `waits` does it ask all nodes of a Larder now.
+    /// Reads the counters. With `waits`, all Larder nodes are queried now; otherwise only finished background queries
+    /// add to the connected node's counters.
     pub async fn read(&mut self, endpoint: &mut Endpoint, waits: bool) -> Result<Reading> {
         endpoint.open().await?;
         let own = endpoint.instance().run_id();

@@ -1,4 +1,4 @@
-//! Keeps a write that was given up from taking effect after a later one.
+//! Write fencing: keeps an abandoned write from taking effect after a later one.
 //!
 //! Writes are transactions under a WATCH of the marker key, and each of them changes that key. The WATCH for a
 //! transaction ends the pipeline of the previous one, so it costs no round trip. A *sharded* target, such as a Redis
@@ -20,7 +20,7 @@ const LEASE_POLL_PERIOD: Duration = Duration::from_millis(100);
 const UNFENCED: &str =
     "Without transactions across slots, only CLIENT SETNAME, LIST and KILL can fence a delayed write";
 const CONNECTION_NAME: &str = "larder-mirror-writer";
-/// Runs commands, each preceded by its length, if the marker has the value of the first argument.
+/// Lua script that runs the commands in `ARGV`, each preceded by its word count, if the marker equals `ARGV[1]`.
 const RUN_DESPITE_OOM: &str = "if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return false end
 local replies, at = {}, 2
 while ARGV[at] do
@@ -30,7 +30,7 @@ end
 return replies";
 
 pub struct Fence {
-    /// Not for reading values: their EXEC would end the WATCH.
+    /// The endpoint for writes. It must not read values, since the EXEC of a read would end the WATCH.
     pub endpoint: Endpoint,
     /// The marker that this mirror writes.
     pub marker: Marker,
@@ -39,7 +39,7 @@ pub struct Fence {
     /// The session that has fenced all others.
     session: Option<u64>,
     pub is_sharded: bool,
-    /// Larder counts the writes of a script at the node that runs it.
+    /// Whether a script has run since the counters were read. Larder counts its writes at the node that runs it.
     pub has_run_script: bool,
 }
 
@@ -96,7 +96,7 @@ impl Fence {
         self.endpoint.exchange_at(self.endpoint.shard_of(MARKER_KEY.as_bytes()), commands).await
     }
 
-    /// The reply to the last command, if all succeed.
+    /// Sends commands to the marker's server. Returns the last reply, if all succeed.
     pub async fn ask(&mut self, commands: Vec<Command>) -> Result<Value> {
         self.at_marker(commands).await?.into_iter().try_fold(Value::Null, |_, reply| self.endpoint.require(reply))
     }
@@ -110,12 +110,12 @@ impl Fence {
         Ok(found.as_bytes().map(|text| serde_json::from_slice(text).unwrap_or_default()))
     }
 
-    /// The time until the lease expires, if there is one.
+    /// Milliseconds until the mirror lease expires; `None` if there is none.
     pub async fn lease(&mut self) -> Result<Option<i64>> {
         Ok(self.ask(vec![command!["PTTL", LEASE_KEY]]).await?.as_i64().filter(|ms| *ms >= 0))
     }
 
-    /// Waits until the lease of another mirror has lapsed. Fails if it is renewed.
+    /// Waits until another mirror's lease has expired. Fails if it is renewed.
     pub async fn outwait_lease(&mut self) -> Result<()> {
         let mut before = i64::MAX;
         while let Some(left) = self.lease().await? {
@@ -127,11 +127,11 @@ impl Fence {
         Ok(())
     }
 
-    /// Replaces the marker that [`Fence::watch`] has read, and takes the lease.
+    /// Replaces the marker that [`Fence::watch`] has read, and takes the mirror lease.
     pub async fn take(&mut self) -> Result<()> {
         self.marker.fences += 1;
         if self.is_sharded {
-            // The connections get their name first, so that the next session to change the marker finds them.
+            // Name the connections first, so that the next session to change the marker can find and kill them.
             other_writers(&mut self.endpoint).await?;
         }
         self.renew().await?;
@@ -152,15 +152,15 @@ impl Fence {
         error.map_or(Ok(()), |error| Err(self.endpoint.refusal(&error)))
     }
 
-    /// Enters the writes among commands for a shard into a marker's ledger.
+    /// Adds `writes` to the ledger in `marker`, for the server process of `shard`.
     fn announce(&self, marker: &mut Marker, shard: usize, writes: u64) {
         if let Some(run_id) = self.endpoint.run_id_of(shard) {
             marker.writes.add(process_of(&run_id), writes as i64);
         }
     }
 
-    /// Replaces or deletes the marker and runs commands at its server, unless it has changed. The first reply is that
-    /// of the marker. If the server lacks the memory or a command for the transaction, that is the reply to each.
+    /// Replaces or deletes the marker and runs `commands` in one transaction, unless the marker has changed. The first
+    /// reply is that of the marker's write. After an OOM or unknown-command error, every reply is that error.
     async fn transact(&mut self, commands: Vec<Command>, mut marker: Option<Marker>) -> Result<Vec<Reply>> {
         // Before Redis 7, a script that has written once may go on at a full server.
         let deletes = marker.is_none() || self.endpoint.instance().is_before_redis_7();
@@ -201,8 +201,8 @@ impl Fence {
         Ok(results.split_off(skipped))
     }
 
-    /// The same as a script, if the commands only delete keys or set the mirror's own. These must pass at a full target
-    /// to make room, but Redis 7.0 and Larder then refuse every command after MULTI.
+    /// The transaction as an EVAL, if the commands only delete keys or set the mirror's own. Such writes must succeed
+    /// at a full target to make room, but a full Redis 7.0 or Larder refuses every command after MULTI.
     fn script(&self, commands: &[Command]) -> Option<Command> {
         let (mut keys, mut arguments) = (command![MARKER_KEY], vec![self.value.clone()]);
         for command in commands {
@@ -237,7 +237,7 @@ impl Fence {
         self.endpoint.exchange(pipelines).await
     }
 
-    /// Deletes the lease, and the marker unless it is kept.
+    /// Deletes the mirror lease, and the marker unless `keeps_marker`.
     pub async fn release(&mut self, keeps_marker: bool) -> Result<()> {
         self.session = None;
         self.control(vec![command!["DEL", LEASE_KEY]], keeps_marker.then(|| self.marker.clone())).await

@@ -1,4 +1,4 @@
-//! What would keep a server from being a mirror's target, or from holding all data. Nothing here writes.
+//! Read-only checks of whether a server can be a mirror's target, and can hold all data.
 
 use super::fence::{is_sharded, other_writers};
 use crate::endpoint::link::{command, text_of};
@@ -7,10 +7,10 @@ use crate::endpoint::{Cursor, Endpoint, info};
 use crate::import::survey;
 use larder_engine::node::plan::size;
 
-/// How many times as much a Larder may hold as a Redis with its `maxmemory`, by compression.
+/// Assumed compression ratio: how many times as much data Larder holds as Redis with the same `maxmemory`.
 const COMPRESSION_FACTOR: u64 = 3;
 
-/// Why a server cannot be a target at all, as far as it has said.
+/// Why a server cannot be a target at all, judging by its INFO.
 pub(super) fn refusal(server: &Endpoint) -> Option<String> {
     if server.instance().is_replica() {
         return Some(format!("{server} is a replica. Give its primary, or send it REPLICAOF NO ONE"));
@@ -19,11 +19,11 @@ pub(super) fn refusal(server: &Endpoint) -> Option<String> {
     is_too_old.then(|| format!("{server} is too old: a target needs Redis 6.2 or later"))
 }
 
-/// All that would limit a mirror from the Larder `source` to `server`.
+/// Describes everything that would limit a mirror from the Larder cluster `source` to `server`.
 pub async fn obstacles(source: &mut Endpoint, server: &mut Endpoint, scope: &Scope) -> Result<Vec<String>> {
     let mut found = Vec::from_iter(refusal(server));
     if is_sharded(server).await? {
-        // Its connections get the name of a mirror's, by which a running one would kill them.
+        // Use separate connections: the check names them like a mirror's, so a running mirror would kill them.
         let mut trial = server.another();
         trial.open().await?;
         match other_writers(&mut trial).await {

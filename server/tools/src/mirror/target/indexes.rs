@@ -5,8 +5,8 @@ use crate::endpoint::link::{Command, Reply};
 use crate::endpoint::model::{Result, Store};
 use crate::indexes::{Channel, Fidelity, Index, Indexes, execute, plan};
 
-/// Definitions cannot change in a transaction, so the marker is checked before each change instead. One that arrives
-/// late is undone at the next audit.
+/// Index definitions cannot change in a transaction, so the marker is checked before each change instead. A delayed
+/// change is undone at the next audit.
 impl Channel for MirrorTarget {
     fn is_larder(&self) -> bool {
         self.reader.is_larder()
@@ -21,7 +21,7 @@ impl Channel for MirrorTarget {
 impl MirrorTarget {
     pub(super) async fn write_indexes(&mut self, of_source: &Indexes) -> Result<Vec<String>> {
         let (wanted, mut present) = (self.claim.scope.overlapping(of_source.clone()), self.reader.indexes().await?);
-        // Where FT.INFO shows less than was given, the index would otherwise be rebuilt at every audit.
+        // Use the definition last copied: FT.INFO may omit options, which would rebuild the index at every audit.
         for index in present.all.iter_mut().filter(|index| index.fidelity != Fidelity::Verbatim) {
             if let Some(copied) = self.copied_indexes.namesake(index) {
                 *index = Index { aliases: index.aliases.take().or_else(|| copied.aliases.clone()), ..copied.clone() };

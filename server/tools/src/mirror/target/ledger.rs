@@ -1,23 +1,23 @@
-//! Tells a mirror's own writes at its target from those of clients.
+//! Distinguishes a mirror's own writes at its target from those of clients (*foreign* writes).
 //!
-//! The marker has the calls of write commands that each server should show. Every transaction of the mirror adds its
-//! own. While the source answers, others are added, too, and the marker notes their time.
+//! The *ledger*, stored in the marker, has the number of write calls that each server should report. Each mirror
+//! transaction adds its own. While the source answers, foreign calls are added, too, and the marker records their time.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After such an absence of the source, only the counters can show that the target has no clients.
+/// After the source was unreachable for this long, the mirror goes on only if the counters prove that no client wrote.
 pub const LONG_ABSENCE: Duration = Duration::from_secs(10);
 
 /// The calls of write commands that a target's servers report.
 #[derive(Debug, Default)]
 pub struct Reading {
-    /// By server process.
+    /// Number of write calls, by server process.
     pub calls: BTreeMap<String, u64>,
-    /// Whether every server has reported them.
+    /// Whether every server has reported its calls.
     pub is_complete: bool,
-    /// A replica of Redis counts what it replicates, so the counters after a failover prove nothing.
+    /// Whether replicated writes are counted, too, as by Redis. The counters then prove nothing after a failover.
     pub counts_replication: bool,
 }
 
@@ -40,7 +40,7 @@ pub enum Objection {
 }
 
 impl Evidence {
-    /// Clients may use the other keys of a target that `is_shared`.
+    /// Why the mirror must stop, given this evidence. If the target `is_shared`, clients may write its other keys.
     pub fn objection(self, is_shared: bool, is_absence_long: bool) -> Option<Objection> {
         match self {
             Self::ForeignWrites if !is_shared => Some(Objection::Writes),
@@ -68,7 +68,7 @@ impl Ledger {
         self.0.retain(|process, _| is_present(process));
     }
 
-    /// By how much each process that was read exceeds its entry.
+    /// For each process in `reading`, the reported calls minus those in the ledger.
     pub fn excess(&self, reading: &Reading) -> Vec<(String, i64)> {
         let expected = |process| self.0.get(process).copied().unwrap_or(0);
         reading
@@ -78,12 +78,13 @@ impl Ledger {
             .collect()
     }
 
-    /// Whether there are foreign writes even if a process without an entry has made calls for the mirror.
+    /// Whether foreign writes are certain: calls at a process without a ledger entry might be the mirror's own.
     pub fn proves_foreign_writes(&self, reading: &Reading) -> bool {
         self.judge(reading) == Evidence::ForeignWrites && reading.calls.keys().all(|it| self.0.contains_key(it))
     }
 
-    /// The sum decides, since Larder counts the calls of a script at the node that runs it.
+    /// Compares the counters with the ledger. Only the sum over all processes matters, since Larder counts a script's
+    /// calls at the node that runs it.
     pub fn judge(&self, reading: &Reading) -> Evidence {
         let has_all = self.0.keys().all(|process| reading.calls.contains_key(process));
         match self.excess(reading).iter().map(|(_, excess)| excess).sum::<i64>() {

@@ -7,16 +7,16 @@ use larder_base::clock;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// For how long a mirror may be away, and resume although its target has lost its counters.
+/// Maximum downtime after which a mirror may resume although the target's counters were lost.
 const UNPROVEN_AGE_MAX: Duration = Duration::from_secs(60);
-/// Clients that have written this long before the source went away may have been the first to notice.
+/// Client writes this shortly before the source became unreachable may be from clients that had already failed over.
 const RECENT_MS: u64 = 60_000;
 
-/// What a mirror asks of its target.
+/// The source, scope and flags with which a mirror claims its target.
 #[derive(Debug, Clone)]
 pub struct Claim {
     pub source: Identity,
-    /// When the source has started, if it says.
+    /// The source's start time, if it reports its uptime.
     pub source_started_ms: Option<u64>,
     pub scope: Scope,
     pub is_protected_only: bool,
@@ -24,7 +24,7 @@ pub struct Claim {
     pub accept_loss: bool,
 }
 
-/// Stored as JSON.
+/// The value of the marker key, stored as JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Marker {
@@ -40,12 +40,12 @@ pub struct Marker {
     pub writes: Ledger,
     /// Whether clients may use other keys of the target.
     pub is_shared: bool,
-    /// Whether a mirror has stopped for the writes of clients.
+    /// Whether a mirror has stopped because clients wrote, or may have written, to the target.
     pub is_in_use: bool,
-    /// When the lease was last renewed, and the time before which the target has all writes of the source.
+    /// When the mirror lease was last renewed, and the time before which the target has all writes of the source.
     pub renewed_ms: u64,
     pub synced_ms: Option<u64>,
-    /// Whether it lacks some keys all the same, and whether it was given only the protected ones.
+    /// Whether the target lacks keys regardless of lag, and whether only protected keys are copied.
     pub is_incomplete: bool,
     pub is_protected_only: bool,
     /// When clients have last written while the source answered.
@@ -57,7 +57,7 @@ impl Marker {
         Scope { database: self.database, prefix: self.prefix.clone().into() }
     }
 
-    /// Whether clients have written shortly before its last renewal.
+    /// Whether clients wrote to the target shortly before the last renewal of the mirror lease.
     pub(super) fn has_recent_writes(&self) -> bool {
         self.written_ms.is_some_and(|at_ms| self.renewed_ms < at_ms.saturating_add(RECENT_MS))
     }
@@ -68,13 +68,13 @@ impl Marker {
         recent.or_else(|| self.writes.judge(reading).objection(self.is_shared, is_absence_long))
     }
 
-    /// For how long no mirror has renewed it, by this machine's clock.
+    /// Time since a mirror last renewed the marker, by this machine's clock.
     pub fn age(&self) -> Duration {
         Duration::from_millis(clock::unix_ms().saturating_sub(self.renewed_ms))
     }
 }
 
-/// The error by which a mirror leaves a target to its clients.
+/// The fatal error with which a mirror stops because clients use, or may use, its target.
 pub(super) fn in_use(target: &Endpoint, objection: Objection) -> Error {
     let verb = if objection == Objection::Writes { "have" } else { "may have" };
     Error::Fatal(format!(
@@ -94,7 +94,8 @@ impl Claim {
         found.objection(reading, is_long).or(found.is_in_use.then_some(Objection::Doubt))
     }
 
-    /// The marker that replaces `found`, without a holder. Only reads. `reading` has the target's counters.
+    /// Checks, without writing, that the target may be claimed. Returns the marker that replaces `found`, without a
+    /// holder. `reading` has the target's counters.
     pub(super) async fn admit(
         &self,
         target: &mut Endpoint,

@@ -34,10 +34,10 @@ pub use marker::{Claim, Marker};
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(20);
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(3);
 const CLAIM_PAUSE: Duration = Duration::from_millis(100);
-/// Half of what Larder permits a transaction at the least.
+/// Maximum bytes per write batch: half of Larder's lowest limit for a transaction.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// By how much the counters have exceeded the ledger. It enters the ledger if the source answers afterwards.
+/// Write calls that the counters show beyond the ledger. They are added to it once the source answers a later poll.
 struct Excess {
     calls: Vec<(String, i64)>,
     is_foreign: bool,
@@ -49,13 +49,13 @@ pub struct MirrorTarget {
     fence: Fence,
     claim: Claim,
     dialect: Dialect,
-    /// The generation of the fence's endpoint when the marker was last written. `None` until it is claimed.
+    /// The generation of the fence's endpoint when the marker was last taken. `None` until the target is claimed.
     generation: Option<u64>,
     /// Whether keys may have been lost, and the caller does not know yet.
     owes_reset: bool,
     counters: Counters,
     excess: Option<Excess>,
-    /// Since when the source is back, while the counters prove nothing.
+    /// Since when the source has been reachable again while the counters cannot rule out client writes.
     doubted: Option<Instant>,
     /// The rest of the large value that is being written.
     parts: Option<Parts>,
@@ -82,7 +82,7 @@ impl MirrorTarget {
         })
     }
 
-    /// Fails if a claim would be refused for what the target has. Only reads.
+    /// Fails if the target's contents would make [`Self::claim()`] fail. Writes nothing.
     pub async fn check(endpoint: Endpoint, claim: Claim) -> Result<()> {
         let mut target = Self::new(endpoint, claim)?;
         target.fence.endpoint.open().await?;
@@ -91,7 +91,7 @@ impl MirrorTarget {
         target.admit(found.as_ref()).await
     }
 
-    /// Writes the marker and takes the lease. A refusal leaves the target untouched.
+    /// Writes the marker and takes the mirror lease. A refusal leaves the target untouched.
     pub async fn claim(endpoint: Endpoint, claim: Claim) -> Result<Self> {
         let mut target = Self::new(endpoint, claim)?;
         let notice = format!("waiting for {}: it has an earlier mirror's lease, is paused, or is busy", target.reader);
@@ -109,7 +109,7 @@ impl MirrorTarget {
         crate::with_notice(holding, notice).await.map(|()| target)
     }
 
-    /// Ends the lease. Without the marker, the target belongs to its clients. May be repeated after an error.
+    /// Ends the mirror lease. Without the marker, the target belongs to its clients. May be repeated after an error.
     pub async fn release(&mut self, keeps_marker: bool) -> Result<()> {
         self.fence.endpoint.open().await?;
         match self.fence.watch().await? {
@@ -128,7 +128,7 @@ impl MirrorTarget {
         self.reader
     }
 
-    /// Makes sure that this session alone can write. Reads need that, too: a write in doubt could outdate them.
+    /// Ensures that only this session can write. Reads need that, too: a delayed write could make their results stale.
     async fn hold(&mut self) -> Result<()> {
         self.fence.endpoint.open().await?;
         if !self.fence.is_held() || self.generation != Some(self.fence.endpoint.generation) {
@@ -146,7 +146,7 @@ impl MirrorTarget {
         let (generation, is_claimed) = (self.fence.endpoint.generation, self.generation.is_some());
         let has_changed = self.generation != Some(generation);
         if is_claimed {
-            // It may be connected to the server that has just failed.
+            // The reader may still be connected to the server that has just failed.
             self.reader.close();
             self.counters.forget_queries();
             (self.excess, self.parts) = (None, None);
@@ -169,7 +169,7 @@ impl MirrorTarget {
             }
         }
         self.fence.take().await?;
-        // The flags were given for the target as it was at the start.
+        // `--replace` and `--accept-loss` apply only to the target as it was at the first claim.
         (self.generation, self.claim.replace, self.claim.accept_loss) = (Some(generation), false, false);
         Ok(())
     }
@@ -182,7 +182,7 @@ impl MirrorTarget {
         Ok(())
     }
 
-    /// Why clients may have moved here while the source was away.
+    /// Judges by the target's write counters whether clients may have moved there while the source was unreachable.
     async fn judge_writes(&mut self, source: Contact) -> Result<Option<Objection>> {
         let was_away = source.absence >= ABSENCE_MIN;
         let marker = &mut self.fence.marker;
@@ -193,7 +193,7 @@ impl MirrorTarget {
             marker.writes.retain(|process| self.counters.is_present(process));
         }
         let waits = std::mem::take(&mut self.fence.has_run_script) || was_away;
-        // Through the connection that writes, so that its node is not asked in the background.
+        // Read through the writing connection, so that its node's counters are current, not from a background query.
         let reading = self.counters.read(&mut self.fence.endpoint, waits).await?;
         if !was_away {
             self.excess.get_or_insert_with(|| Excess {
@@ -230,7 +230,7 @@ impl MirrorTarget {
             command!["DUMP", LEASE_KEY],
             command!["DEL", LEASE_KEY],
             command!["BLESS", "CLEAR", LEASE_KEY, "NO-EVICT"],
-            // It lacks its key, so that EXEC discards the transaction.
+            // GET without a key is invalid, so EXEC discards the transaction.
             command!["GET"],
             command!["EXEC"],
         ];
@@ -249,7 +249,7 @@ impl MirrorTarget {
         let questions = vec![
             command!["CONFIG", "GET", "proto-max-bulk-len"],
             command!["CONFIG", "GET", "client-query-buffer-limit"],
-            // Reads of the marker must count as its use, or it would be evicted first.
+            // Reads of the marker must update its access time, or it would be evicted first.
             command!["CLIENT", "NO-TOUCH", "OFF"],
         ];
         let answers = endpoint.exchange(vec![questions; endpoint.servers().len()]).await?;

@@ -1,4 +1,4 @@
-//! Builds a large collection at the target a part at a time, under a temporary name, and then renames it.
+//! Builds a large collection at the target in chunks, under a temporary name, and then renames it.
 
 use super::MirrorTarget;
 use super::payload::{self, OVERHEAD_BYTES, body};
@@ -12,7 +12,7 @@ use larder_protocol::slot_of;
 use larder_rdb::{self as rdb, Malformed, Reader, valkey};
 
 const PART_BYTES: usize = 512 << 10;
-/// How long an unfinished value outlives its mirror.
+/// TTL of the temporary key, so that an unfinished value expires if its mirror dies.
 const PART_TTL_MS: &str = "60000";
 
 /// The elements of a collection that have yet to be written.
@@ -26,7 +26,7 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Fails for other types, and for encodings that Larder does not write.
+    /// Parses a list, set, sorted set or hash. Fails for other types, and for encodings that Larder does not write.
     fn of(key: &Key, payload: &Bytes) -> std::result::Result<Self, Malformed> {
         let timed = valkey::translated(body(payload))?.map(Bytes::from);
         let has_field_ttls = timed.is_some();
@@ -73,8 +73,8 @@ impl Parts {
 }
 
 impl MirrorTarget {
-    /// A step of [`Sink::write_part`](crate::mirror::sink::Sink::write_part). What fails in parts is offered whole:
-    /// that needs neither other commands nor the memory for two versions.
+    /// A step of [`Sink::write_part`](crate::mirror::sink::Sink::write_part). If a chunk fails, the value is sent whole
+    /// by RESTORE, which needs neither other commands nor the memory for two versions.
     pub(super) async fn write_next_part(
         &mut self,
         key: &Key,
@@ -116,7 +116,7 @@ impl MirrorTarget {
         ))
     }
 
-    /// Adds a part, or renames the complete value. Returns the result, unless there is more to do.
+    /// Writes the next chunk, or renames the complete value. Returns `None` while there is more to do.
     async fn add_part(&mut self, key: &Key, item: &Item, parts: &mut Parts) -> Result<Option<Written>> {
         let (name, is_last, is_begun) =
             (parts.name.clone(), parts.left == 0, std::mem::replace(&mut parts.is_begun, true));
@@ -124,7 +124,8 @@ impl MirrorTarget {
         let mut commands = vec![if is_begun { prolong.clone() } else { command!["UNLINK", name] }];
         if is_last {
             commands.push(payload::expiry(name.as_bytes(), item));
-            // RENAME would free the old value while all clients wait. Only a transaction hides the gap.
+            // UNLINK first, since RENAME would block all clients while it frees the old value. Not at a sharded target,
+            // where no transaction hides the missing key.
             commands.extend((!self.fence.is_sharded).then(|| command!["UNLINK", key.name]));
             commands.push(command!["RENAME", name, key.name]);
             commands.extend(self.dialect.blessing(key, item));

@@ -10,7 +10,7 @@ use larder_rdb::{self as rdb, Reader, Writer, module, rewrite, valkey};
 const FOOTER_BYTES: usize = 10;
 const VERSION_OF_REDIS_6: u16 = 9;
 const VERSION_OF_VALKEY_9: u16 = 80;
-/// What an argument costs beyond its bytes.
+/// Assumed overhead per command argument, for size limits.
 pub const OVERHEAD_BYTES: usize = 16;
 
 /// What a target accepts.
@@ -38,7 +38,7 @@ impl Dialect {
         rewritten.map_or_else(|| payload.clone(), Bytes::from)
     }
 
-    /// The reply to the first command says whether the key was stored.
+    /// The commands that store an item. The reply to the first says whether the key was stored.
     pub fn restore(&self, key: &Key, item: &Item, payload: Bytes) -> Vec<Command> {
         let mut restore = command!["RESTORE", key.name, item.deadline_ms.map_or(0, |at| at.max(1)).to_string()];
         restore.extend([payload, "REPLACE".into(), "ABSTTL".into()]);
@@ -48,7 +48,7 @@ impl Dialect {
         std::iter::once(restore).chain(self.blessing(key, item)).collect()
     }
 
-    /// A blessing survives an overwrite, so it must also be cleared.
+    /// The BLESS command for an item, if supported. A blessing survives an overwrite, so it must also be cleared.
     pub fn blessing(&self, key: &Key, item: &Item) -> Option<Command> {
         let change = if item.attributes.filter(|_| self.has_blessings)?.is_blessed { "SET" } else { "CLEAR" };
         Some(command!["BLESS", change, key.name, "NO-EVICT"])

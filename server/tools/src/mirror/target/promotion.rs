@@ -8,8 +8,8 @@ use crate::endpoint::markers::MARKER_KEY;
 use crate::endpoint::model::{Error, Key, Result};
 use crate::replies::retry;
 
-/// Deletes the marker, and returns it. No mirror writes afterwards. The lease is left to expire: it tells a running
-/// mirror that the target was not merely flushed.
+/// Deletes the marker, and returns it. No mirror writes afterwards. The mirror lease is left to expire: it tells a
+/// running mirror that the target was not merely flushed.
 pub async fn promote(target: &mut Endpoint) -> Result<Option<Marker>> {
     if target.instance().is_replica() {
         return Err(Error::Fatal(format!("{target} is a replica. Give its primary")));

@@ -1,7 +1,7 @@
-//! Applies the changes of long lists and streams, if the target has them as their bases say.
+//! Patches long lists and streams at the target, if their state there matches their `Base`.
 //!
 //! One round trip watches and checks the keys, and the fence's transaction changes them. A sharded target gets the
-//! commands without a transaction. Any surprise leaves a key to be copied whole.
+//! commands without a transaction. After any unexpected reply, the key is copied whole.
 
 use super::MirrorTarget;
 use super::payload::{body, expiry};
@@ -15,7 +15,7 @@ use larder_rdb::stream::{Group, Id, Stream};
 use larder_rdb::{Reader, TYPE_STREAM_2};
 use std::collections::BTreeMap;
 
-/// Commands, and the replies that they must get. Without one, any reply but an error will do.
+/// Commands, each with its expected reply. `None` accepts any reply but an error.
 #[derive(Default)]
 struct Script(Vec<(Command, Option<Value>)>);
 
@@ -28,7 +28,7 @@ impl Script {
         self.0.push((command, Some(reply)));
     }
 
-    /// Adds a command with these last arguments, if there are any.
+    /// Adds `command` followed by `arguments`, unless there are no arguments.
     fn add_with(&mut self, mut command: Command, arguments: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let length = command.len();
         command.extend(arguments.into_iter().map(|argument| Bytes::copy_from_slice(argument.as_ref())));
@@ -94,13 +94,13 @@ impl MirrorTarget {
                     script.expect(command!["LINDEX", key.name, index.to_string()], Value::Bulk(element.clone().into()));
                 }
             }
-            // An empty stream exists.
+            // XLEN cannot distinguish an empty stream from a missing key.
             Patch::Stream { .. } => script.expect(command!["EXISTS", key.name], Value::Integer(1)),
         }
         script
     }
 
-    /// The last command returns the new length. `None` if no commands can make the change.
+    /// The commands that apply an update; the last returns the new length. `None` if commands cannot express it.
     fn change_of(&self, key: &Key, base: &Base, update: &Update) -> Option<Script> {
         let (name, mut script, mut length) = (&key.name, Script::default(), None);
         match &update.patch {

@@ -7,7 +7,8 @@ use crate::endpoint::model::{Error, Item, Key, Result, Scope};
 use crate::mirror::sink::Written;
 use bytes::Bytes;
 
-/// A full target refuses a transaction as a whole. It is then offered the small values, and at last only the deletes.
+/// Payload size limits of successive attempts. A full target refuses a transaction as a whole, so it is retried with
+/// only the small values, and then with only the deletes.
 const SIZE_LIMITS: [usize; 3] = [usize::MAX, 64 << 10, 0];
 
 struct Write<'a> {
@@ -71,7 +72,7 @@ impl MirrorTarget {
         Ok(())
     }
 
-    /// The earlier value of a refused key would pass for its present one.
+    /// Deletes refused keys at the target, where their old values would otherwise look current.
     async fn delete_refused(&mut self, items: &[(Key, Option<Item>)], results: &mut [Written]) -> Result<()> {
         let refused: Vec<usize> = (0..items.len()).filter(|at| matches!(results[*at], Written::Refused(_))).collect();
         let deletes = refused.iter().map(|at| (&items[*at].0, vec![command!["DEL", items[*at].0.name]])).collect();

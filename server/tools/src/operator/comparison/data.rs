@@ -15,10 +15,10 @@ use std::time::Duration;
 
 /// Mismatching keys are rechecked in batches of this size. After as many differences, further ones are only counted.
 const SUSPECTS_MAX: usize = 10_000;
-/// How often the comparison starts again because a server may have lost keys.
+/// Maximum restarts of the comparison because a server may have lost keys.
 const RESTARTS_MAX: usize = 2;
 
-/// The two sides, and the terms on which they are compared.
+/// The source, the target, and the parameters of their comparison.
 pub(super) struct Pair<'a> {
     pub source: &'a mut Endpoint,
     pub target: &'a mut Endpoint,
@@ -75,7 +75,7 @@ impl Pair<'_> {
         Ok(report)
     }
 
-    /// The other keys were compared when the source was scanned.
+    /// Keeps the keys that the source lacks. The others were compared when the source was scanned.
     async fn absent_from_source(&mut self, keys: Vec<Key>) -> Result<Vec<Key>> {
         let found = retry(async || self.source.has(&keys).await).await?;
         Ok(keys.into_iter().zip(found).filter(|(_, exists)| !exists).map(|(key, _)| key).collect())

@@ -25,7 +25,7 @@ const BUNDLED: [(&str, &[&str]); 4] = [
 
 #[derive(Default, Serialize)]
 pub(super) struct Unsupported {
-    /// Names, and numbers of calls.
+    /// The unsupported commands, with their call counts.
     commands: BTreeMap<String, u64>,
     administrative_commands: BTreeMap<String, u64>,
     modules: BTreeSet<String>,

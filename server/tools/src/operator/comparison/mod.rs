@@ -31,7 +31,7 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let url = matches.get_one::<String>("URL").map_or("", String::as_str);
     let seconds = |name| matches.get_one::<u64>(name).copied().map(Duration::from_secs);
     let (origin, scope) = (origin_of(matches, url)?, &scope_of(matches, url)?);
-    // Its errors name the flags for the node's password and TLS.
+    // PING first: the errors of `Remote` name the flags for the node's password and TLS.
     remote.call(&["PING"]).await?;
     let target = &mut Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
     if !target.is_larder() {
@@ -74,7 +74,7 @@ async fn may_be_importing(cluster: &mut Endpoint) -> bool {
     counts.as_slice().unwrap_or_default().iter().any(|count| count.as_i64() > Some(0))
 }
 
-/// The keys come last, so that a missing permission shows before the longest step.
+/// Runs all comparisons. The keys come last, so that a missing permission shows before the longest step.
 async fn examine(mut pair: Pair<'_>, watch: Option<Duration>, progress: &Progress) -> Result<Report> {
     let commands = retry(async || pair.target.call(&["COMMAND"]).await).await?;
     let mut reads = None;

@@ -86,7 +86,7 @@ async fn sample(pair: &Pair<'_>, commands: &Value, period: Duration) -> Result<B
     Ok(sample.take().into_values().flat_map(BTreeMap::into_values).collect())
 }
 
-/// Offers the lines of MONITOR until it is dropped, or fails.
+/// Passes each line of MONITOR to `offer`, until the future is dropped or connecting fails.
 async fn monitor(server: &Server, offer: &dyn Fn(&str) -> Option<()>) -> Result<()> {
     let connect = async || {
         let mut connection = server.connect_plainly().await?;

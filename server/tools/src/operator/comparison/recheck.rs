@@ -1,7 +1,7 @@
-//! Tells differences from replication lag, by reading what mismatches again.
+//! Distinguishes real differences from replication lag, by reading mismatches again.
 //!
-//! A mismatch is a difference if neither side changes for the longest lag, or one side for three times as long: a write
-//! would have arrived by then, in either direction. What changes on both sides all the time cannot be decided.
+//! A mismatch is a difference if neither side changes for `max_lag`, or one side for three times as long: a write would
+//! have arrived by then, in either direction. A key that keeps changing on both sides is undecided.
 
 use crate::endpoint::model::Result;
 use serde::Serialize;
@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Reads within the longest lag. With few, a key that alternates between two values might seem to stand still.
+/// Rounds of reads per `max_lag`. With few, a key that alternates between two values might seem unchanged.
 const ROUNDS: u32 = 10;
-/// The wait for a key that is being written. A mirror copies a large one less often than others.
+/// Rounds to wait for a key that is being written. A mirror copies a large key less often than others.
 const ROUNDS_IF_WRITTEN: u32 = 3 * ROUNDS;
-/// While mismatches disappear, a backlog is being copied, and the wait is prolonged up to this.
+/// Maximum rounds. The wait is extended while mismatches disappear, since a backlog is then being copied.
 const ROUNDS_MAX: u32 = 5 * ROUNDS;
 
 /// How the target differs from the source.
@@ -34,7 +34,7 @@ pub(super) enum Kind {
 pub(super) struct Mismatch<T> {
     pub subject: T,
     pub kind: Kind,
-    /// Of what each side has.
+    /// Digests of the source's and the target's state.
     pub digests: [u64; 2],
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn recheck<T: Ord + Clone>(
         if suspects.is_empty() || is_decided && round >= last_resolved + ROUNDS {
             break;
         }
-        // Large values get at most half of the servers' time.
+        // Sleep at least as long as the round took, so that large values get at most half of the servers' time.
         sleep(begun.elapsed().max(max_lag / ROUNDS)).await;
     }
     Ok(verdicts)

@@ -42,7 +42,7 @@ pub(super) struct Report {
     pub saw_writes: bool,
     /// Why the last unreadable key could not be read.
     pub read_error: Option<String>,
-    /// At the end of a copy: the fields that an import with PSYNC has, too.
+    /// Counts at the end of a copy, under the same JSON names as in an import by PSYNC.
     #[serde(flatten)]
     pub copy: BTreeMap<&'static str, u64>,
     pub unsupported: Option<Unsupported>,
@@ -60,7 +60,7 @@ impl Findings {
         }
     }
 
-    /// The number of differences. What is undecided is not one.
+    /// The number of differences, excluding undecided (`Changing`) ones.
     pub fn total(&self) -> usize {
         self.0.iter().filter(|(kind, _)| **kind != Kind::Changing).map(|(_, tally)| tally.count).sum()
     }

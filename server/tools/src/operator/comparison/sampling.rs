@@ -29,12 +29,12 @@ const RECOUNT_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of differing keys that are named.
 const NAMED_MAX: usize = 10;
 
-/// How many keys a database has on both servers.
+/// A database's key count at the target (`here`) and at the sources (`there`).
 pub(in crate::operator) struct Count {
     number: u16,
     pub here: u64,
     there: u64,
-    /// How many of them have a deadline, here and there. A node that lacks some partitions only estimates that.
+    /// Keys with a TTL, here and there. A node that lacks some partitions only estimates the number.
     expiring: (u64, u64),
 }
 
@@ -243,7 +243,7 @@ async fn value(server: &mut Endpoint, key: &Key) -> Result<Option<KeyContent>> {
     if kind == "hash" && !elements.is_empty() {
         // Some servers count fields that have expired until they remove them.
         length = elements.len() as i64 / 2;
-        // A field stays with its value.
+        // Join each field with its value, so that sorting keeps them together.
         elements = elements
             .chunks(2)
             .map(|pair| [format!("{} ", pair[0].len()).as_bytes(), &pair.concat()].concat())
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn only_keys_that_may_have_expired_excuse_a_difference() {
-        // Failures, and remarks.
+        // Returns the numbers of failures (at most 1) and of benign differences.
         let said = |here, there, expiring| {
             let compared =
                 Comparison { counts: vec![Count { number: 2, here, there, expiring }], ..Comparison::default() };
