@@ -41,7 +41,7 @@ impl Commands {
         Args::new(&self.bytes, &self.ranges[start..self.ends[index] as usize])
     }
 
-    /// Estimate of the memory that they take. Many short arguments take more than their bytes.
+    /// Estimated memory of the commands, including a fixed overhead for each argument and command.
     pub fn memory_bytes(&self) -> usize {
         self.bytes.len()
             + self.ranges.len() * limits::TRANSACTION_ARGUMENT_BYTES

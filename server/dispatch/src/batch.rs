@@ -29,33 +29,33 @@ use tokio::sync::oneshot;
 pub struct EncodedBatch {
     pub bytes: Bytes,
     pub count: u32,
-    /// Whether one of them may change data.
+    /// Whether any command may change data.
     pub writes: bool,
-    /// Whether one of them may need memory.
+    /// Whether any command may need memory.
     pub denyoom: bool,
-    /// Whether one of them runs scripts.
+    /// Whether any command runs a script.
     pub scripts: bool,
-    /// Whether scripts must not take more memory.
+    /// Whether memory is full, so that scripts must not allocate more.
     pub is_full: bool,
-    /// Whether their cost has to be estimated before they run.
+    /// Whether the commands' cost must be estimated before they run.
     pub needs_estimate: bool,
-    /// Their database, if they all [share the lock](CommandSpec::shares_lock) and [`EncodedBatch::inspect`] built the
-    /// batch.
+    /// The commands' database, if they all use the same one and can [share the lock](CommandSpec::shares_lock). Set by
+    /// [`EncodedBatch::inspect`].
     pub shares_lock_in: Option<DatabaseNo>,
-    /// The client that has sent them.
+    /// The client that sent the commands.
     pub client: ClientId,
-    /// The last term in which they may be appended to the log ([`SubBatch::term_max`]).
+    /// The last term in which the batch may be appended to the log ([`SubBatch::term_max`]).
     pub term_max: u64,
-    /// Whether its commands name their keys, so that the partition must hold those. Other commands apply to whichever
-    /// keys the partition has.
+    /// Whether the commands name their keys, so that the partition must hold those keys. Other commands apply to
+    /// whichever keys the partition has.
     pub keyed: bool,
-    /// The partition map epoch that it brings its partition to, if it is a merge or split command.
+    /// For a command that changes the mode: the partition map epoch to which it brings its partition.
     pub ordered_epoch: Option<PartitionMapEpoch>,
-    /// Whether it is refused at once if its keys are locked.
+    /// Whether the batch is refused at once, instead of queued, if its keys are locked.
     pub never_waits: bool,
-    /// Whether its sender holds locks, and so looks for the leader only briefly.
+    /// Whether to search for the leader only briefly, as a sender that holds locks must.
     pub is_brief: bool,
-    /// Whether the lock queue has given it its turn.
+    /// Whether the batch has been given its turn by the lock queue.
     pub has_turn: bool,
     /// The limit for the replies, if the commands only read. The read that would exceed it is *cut*: it and the later
     /// ones get an empty reply, and have to be sent again.
@@ -116,7 +116,7 @@ impl EncodedBatch {
         Ok(batch)
     }
 
-    /// The scope of keys that it needs in its partition.
+    /// The scope of keys that the batch needs its partition to hold.
     pub fn scope(&self) -> Scope {
         encoded_batch::scope(&self.bytes)
     }
@@ -150,7 +150,7 @@ impl EncodedBatch {
     }
 }
 
-/// The part of a limit for replies that goes to `some` of `all` reads. Their lengths vary, so it is a quarter at least.
+/// The share of a reply limit for `some` of `all` reads: proportional, but at least a quarter, since replies vary.
 #[inline]
 pub fn part_of_limit(bytes: NonZeroU32, some: usize, all: usize) -> NonZeroU32 {
     if some >= all {
@@ -166,7 +166,7 @@ pub struct RoutedBatch {
     pub batch: EncodedBatch,
     /// A script from a cluster client reaches only the keys of that port's slots.
     pub port: PortKind,
-    /// Whether its commands are atomic, so that they must not be divided among partitions.
+    /// Whether the commands are atomic, and so must not be divided among partitions.
     pub whole: bool,
 }
 
@@ -196,8 +196,8 @@ impl Submission {
         Self::Now(SubBatchOutcome::Refused(refusal))
     }
 
-    /// Whether it was applied, with a reply to each of its `count` commands. If so, it is `Now` afterwards. A request
-    /// to another node that is overdue counts as not applied.
+    /// Polls whether the batch was applied, with a reply to each of its `count` commands. If so, `self` becomes `Now`.
+    /// An overdue request to another node counts as not applied.
     #[inline]
     pub(crate) fn poll_applied(&mut self, count: u32, context: &mut Context<'_>) -> Poll<bool> {
         let outcome = match self {
@@ -241,7 +241,7 @@ pub enum Delivery {
 }
 
 impl Delivery {
-    /// Whether it has ended with an [outage](crate::replies::is_outage_reply).
+    /// Whether the delivery has ended with an [outage](crate::replies::is_outage_reply).
     #[inline]
     pub fn is_outage(&self) -> bool {
         match self {
@@ -269,7 +269,7 @@ pub enum Failure {
     KeysMoved,
     /// The keys are in several partitions.
     KeysSpread,
-    /// The leader has no memory for it.
+    /// The leader is out of memory.
     OutOfMemory,
     /// The disk is too full for the write-ahead log.
     DiskFull,
@@ -277,16 +277,16 @@ pub enum Failure {
     TooFewReplicas,
     /// A distributed transaction has locked its keys.
     Locked,
-    /// It is past a limit of distributed transactions.
+    /// A limit of distributed transactions was exceeded.
     TooLarge,
-    /// It only reads, and the replies of its partitions together are too long.
+    /// The combined replies to a read of several partitions are too long.
     ReplyTooLong,
-    /// Appended or sent; the outcome is unknown.
+    /// The batch was appended or sent, and its outcome is unknown.
     Uncertain,
 }
 
 impl Failure {
-    /// The failure for a refusal that another leader would give, too.
+    /// The failure for a final refusal. `None` if a retry, perhaps at another leader, may succeed.
     pub fn of(refusal: Refusal) -> Option<Self> {
         match refusal {
             Refusal::OutOfMemory => Some(Self::OutOfMemory),
@@ -297,18 +297,18 @@ impl Failure {
         }
     }
 
-    /// Whether it makes EXEC answer that the transaction was discarded.
+    /// Whether EXEC reports this failure as a discarded transaction.
     pub fn discards_transaction(self) -> bool {
         matches!(self, Self::OutOfMemory | Self::DiskFull | Self::TooFewReplicas | Self::KeysSpread | Self::TooLarge)
     }
 }
 
-/// The options of a step that a merge refuses.
+/// Options for a step on exactly the partition's own keys. Such a step is refused in single-partition mode.
 pub(crate) fn own_keys(database: DatabaseNo) -> CommandOptions {
     CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() }
 }
 
-/// The options of a step that a partition executes wherever its keys are.
+/// Options for a step that uses no keys, and so runs in either mode.
 pub(crate) fn no_keys() -> CommandOptions {
     CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() }
 }

@@ -34,13 +34,14 @@ use std::time::Duration;
 
 /// How long one partition may delay the changes of the others.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The period of marks. It is short while replicas move, since a new one may soon lead.
+/// Interval between marks in a change log. It is short while replicas move, since a new replica may soon lead.
 const MARK_PERIOD_NS: u64 = 1_000_000_000;
 const MARK_PERIOD_MOVING_NS: u64 = 10_000_000;
-/// The limits of a READ. Its first item may be of any size, and the first of each partition and database of this one.
+/// Limits of a READ. Its first item may be of any size; the first item of each other partition and database may take up
+/// to `READ_BYTES`.
 const READ_KEYS_MAX: usize = 16_384;
 const READ_BYTES: u64 = 4 << 20;
-/// The same for a FETCH. One partition may have to serialize all of it under its lock.
+/// The byte limit of a FETCH. It is lower, since one partition may have to serialize all of it under its lock.
 const FETCH_BYTES: u64 = 1 << 20;
 const CURSOR_BYTES_MAX: usize = 1 << 20;
 const NO_DATABASE: &str = "ERR DB index is out of range";
@@ -79,7 +80,7 @@ impl Changes {
         let mut bytes = BytesMut::new();
         encode_words(&mut bytes, spec, options, words.iter().copied());
         let mut step = self.router.step(id, bytes, ClientId::NONE);
-        // It completes a change of mode that holds it up, but does not wait for an election.
+        // The step completes a pending change of mode, but does not wait for an election.
         (step.batch.keyed, step.batch.is_brief) = (true, true);
         step
     }
@@ -190,7 +191,7 @@ impl Changes {
                 let mut words = vec![&bytes[..], &first_bytes];
                 places.iter().for_each(|at| words.push(&pairs[2 * at + 1]));
                 match self.ask(self.step(id, spec, options, &words)).await {
-                    // Only the error of a single key says which one cannot be read.
+                    // The error does not name the unreadable key, so retry with only the first key.
                     reply if reply.starts_with(b"-ERR") => self.ask(self.step(id, spec, options, &words[..3])).await,
                     reply => reply,
                 }
@@ -211,7 +212,7 @@ impl Changes {
         Ok(())
     }
 
-    /// Puts the items in the partitions' replies at their places.
+    /// Writes the reply, with the items from the partitions in the order of the request.
     fn answer<'a>(
         &self,
         count: usize,

@@ -14,7 +14,7 @@ pub struct ClockReading {
     /// For recency. Each command advances it by a lower bound of its running time, so that the commands of a batch have
     /// different times.
     pub tick: Tick,
-    /// Boot time, for leases and durations.
+    /// Boot time, for durations and for leader, read and node leases.
     pub boot_ns: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Merges the replies to a command that was split over partitions.
+//! Combines the replies to the fragments of a command.
 
 use crate::Rejection;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ pub(crate) struct PartitionReply {
     pub reply: Bytes,
 }
 
-/// Writes the merged reply. If a part is an error, that error is the reply.
+/// Writes the combined reply. If a fragment's reply is an error, that error is the reply.
 pub fn merge(fanout: Fanout, parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection> {
     if let Some(error) = parts.iter().find(|part| part.reply.first() == Some(&b'-')) {
         out.raw(&error.reply);

@@ -1,4 +1,4 @@
-//! Splits a command with keys in several partitions, such as MGET, and merges the replies of its fragments.
+//! Divides a command with keys in several partitions, such as MGET, into one fragment for each partition.
 
 use crate::arguments::Commands;
 use crate::batch::{Delivery, Failure};
@@ -9,7 +9,7 @@ use larder_engine::CommandSpec;
 use larder_keyspace::key_map::{KeyMap, Place};
 use larder_protocol::{Args, KeySpec, Slot};
 
-/// The part of a command for one partition.
+/// A command, restricted to its keys in one partition.
 #[derive(Debug)]
 pub struct Fragment {
     pub partition: PartitionId,
@@ -45,7 +45,7 @@ pub fn fragments(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -> Re
         | KeySpec::Streams
         | KeySpec::Migrate => 1,
     };
-    // MSET without a value for its last key is refused before anything is split.
+    // MSET without a value for its last key is refused before any fragment is built.
     if !(args.len() - 1).is_multiple_of(step) {
         return Err(Rejection::Arity(spec.name));
     }

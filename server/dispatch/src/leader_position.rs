@@ -5,9 +5,9 @@ use larder_replication::partition::{Partition, PartitionState, Replies};
 /// A leader's position at the time of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaderPosition {
-    /// It had applied the entry with this index, in this term.
+    /// The leader had applied the entry with this index, in this term.
     At { term: u64, index: u64 },
-    /// It had speculative, uncommitted changes. The request has to be repeated.
+    /// The leader had speculative, uncommitted changes. The request has to be repeated.
     Unsettled,
 }
 

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// For how long a step that a partition has executed counts as a sign of its majority.
+/// How long after executing a step a partition is presumed to still have a majority.
 const RESPONSIVE_NS: u64 = 100_000_000;
 
 /// How often a waiting request or a lock is checked.
@@ -30,7 +30,7 @@ pub(crate) struct Liveness {
     env: Env,
     incarnation: u64,
     last_number: AtomicU64,
-    /// The numbers of this node's attempts, each with the boot time until which others leave its locks alone.
+    /// This node's active attempts by number, each with the boot time until which recovery must not resolve it.
     active: Mutex<BTreeMap<u64, u64>>,
     /// For each partition, the boot time until which it counts as [responsive](Self::is_responsive).
     responsive: Vec<AtomicU64>,
@@ -115,8 +115,8 @@ impl Liveness {
         partition.id()
     }
 
-    /// Whether a partition has just had a majority, so that it needs no probe. If not, a PREPARE probes it before it
-    /// gets a COMMIT: an unanswered COMMIT keeps the keys of all other partitions locked.
+    /// Whether a partition recently had a majority, and so needs no probe. Otherwise it gets a PREPARE before its
+    /// COMMIT, since an unanswered COMMIT keeps the keys of all other partitions locked.
     pub fn is_responsive(&self, id: PartitionId, now_ns: u64) -> bool {
         let partition = self.routes.partitions().by_id(id);
         now_ns < self.responsive[id.index()].load(Relaxed)

@@ -37,7 +37,7 @@ pub trait LocalWork {
 /// Why work cannot run now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotLocal {
-    /// The replica's role, lease or extent does not allow it.
+    /// The replica's role, leader lease, node lease or extent does not allow it.
     NeedsLog,
     Refused(Refusal),
 }
@@ -69,7 +69,7 @@ pub fn check_local(
     }
 }
 
-/// Cheap work on a partition as a whole, whose caller sees to the locks.
+/// Cheap work on a partition as a whole. The caller checks for transaction locks.
 pub struct WholePartition {
     pub scope: Scope,
     pub writes: bool,
@@ -112,7 +112,7 @@ impl LocalWork for ClientCommand<'_> {
         self.reads_at_followers && serves_as_follower(state, partition, spec, args, key_hash, self.options, now_ns)
     }
 
-    /// Its sub-batch finds out which of the two it is.
+    /// Reports migrated keys as `Locked` too; the sub-batch that the command then runs in tells the two apart.
     #[inline(always)]
     fn obstacle(&self, state: &PartitionState) -> Option<Refusal> {
         state.is_unavailable_for(self.map, self.command.spec, self.command.args).then_some(Refusal::Locked)

@@ -4,8 +4,8 @@ use larder_base::ids::DatabaseNo;
 use larder_replication::partition::maintenance::{Admission, Maintenance};
 use larder_replication::partition::{Partition, Quota, Role, WorkingMemory};
 
-/// Where nothing can be evicted, search indexes are built up to this fraction beyond a limit. So a node that was full
-/// can build them again after a restart.
+/// Where nothing can be evicted, index builds may exceed a memory limit by the limit divided by this. A node that was
+/// full can thus rebuild its indexes after a restart.
 const INDEX_EXCESS_DIVISOR: usize = 16;
 
 /// What decides whether a write can be made as durable as configured.
@@ -40,7 +40,7 @@ pub trait MemoryGate: Send + Sync + 'static {
         WorkingMemory::default()
     }
 
-    /// Says that a search holds many rows, for which no key must be evicted.
+    /// Notes that a search temporarily holds many rows, whose memory must not cause evictions.
     fn note_large_search(&self) {}
 
     /// Whether an index may take `bytes` more as data: because they are free on every replica's node, or because keys

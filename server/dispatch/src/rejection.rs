@@ -50,7 +50,7 @@ pub enum Rejection {
     KeysMoved,
     /// The command was proposed or sent, and its outcome is unknown.
     Uncertain,
-    /// A split command that may not have been applied by these partitions.
+    /// A command whose fragments these partitions may not have applied.
     UncertainIn(Vec<u16>),
     /// CLIENT UNBLOCK ended the wait.
     Unblocked,

@@ -1,4 +1,4 @@
-//! Describes commands for the learner.
+//! Samples commands for the learner of affinity rules.
 
 use crate::router::Router;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -7,7 +7,8 @@ use larder_engine::{CommandSpec, Family};
 use larder_protocol::{Args, hash_tag};
 use larder_telemetry::operations::Operation;
 
-/// Whether a transaction with this command may be worth a group. Those on strings alone are a cache's.
+/// Whether a transaction with this command may justify an affinity group. Transactions on strings only are ordinary
+/// cache traffic, and do not.
 pub fn may_need_group(spec: &CommandSpec) -> bool {
     spec.runs_scripts || is_for_collections(spec)
 }

@@ -17,7 +17,7 @@ use larder_peer::{Answers, Body, ReplyTo, Request};
 use larder_replication::partition::{Fence, Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::sync::Arc;
 
-/// The keys of a sub-batch that are prefetched with those of others. It prefetches for itself if it has more.
+/// Maximum keys of a sub-batch that are prefetched with those of other sub-batches. A larger one prefetches its own.
 pub(crate) const PREFETCHED_KEYS_MAX: usize = 8;
 
 /// A request that passed [`Dispatcher::accept`].
@@ -31,7 +31,8 @@ const NO_REPLICA: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica)
 
 impl Dispatcher {
     /// Answers requests of node `from` that have arrived together. Prefetches the memory for all their reads, and
-    /// answers those that need not wait at once. Call it after the requests were read: it reads the clock for leases.
+    /// answers at once the requests that need not wait. Call it after the requests were read: it reads the clock for
+    /// leader and read leases.
     pub fn serve_group(
         self: &Arc<Self>,
         from: NodeNo,
@@ -63,7 +64,7 @@ impl Dispatcher {
         }
     }
 
-    /// Reads that need nothing before they run get no future.
+    /// Answers a sub-batch. A plain read that can run at once is answered without allocating a future.
     fn answer_run(
         self: &Arc<Self>,
         from: NodeNo,
@@ -111,7 +112,7 @@ impl Dispatcher {
         })
     }
 
-    /// Copying a long reply would stall the core.
+    /// Encodes an outcome; a long one on another thread, since copying it would stall the core.
     async fn encode(&self, outcome: SubBatchOutcome) -> Bytes {
         if Outcome(&outcome).size_hint() <= cost::REPLY_BYTES_MAX {
             return Outcome(&outcome).to_bytes();
@@ -123,7 +124,7 @@ impl Dispatcher {
     /// Executes a request of node `from` on the local replica of a partition. Refuses if the replica does not lead, so
     /// that the sender looks for the leader elsewhere.
     ///
-    /// Call it right after the request was read: the lease for its reads is checked against the clock as read here.
+    /// Call it right after the request was read: leader and read leases are checked against the clock as read here.
     pub async fn serve_forward(&self, request: Forward, from: NodeNo) -> SubBatchOutcome {
         if let Some(outcome) = self.serve_question(&request, from) {
             return outcome.await;

@@ -24,7 +24,7 @@ pub struct WatchedKeys {
 
 impl WatchedKeys {
     /// Whether EXEC must be nil: a key has changed or expired, or this replica would not have noticed. A watch stays
-    /// behind on a lagging sibling if the keys of a merge or split arrive here in a snapshot.
+    /// behind on a lagging replica of another partition if, in a change of mode, its keys arrive here in a snapshot.
     pub fn is_dirty(&self, guard: &PartitionGuard<'_>, scope: Scope, wall: UnixMs) -> bool {
         let (keyspace, now) = (&guard.keyspace, wall.max(guard.clock));
         let has_all_watches = keyspace.serves(scope) && !guard.has_uncommitted();

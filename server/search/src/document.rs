@@ -43,7 +43,7 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// What its size adds to the cost of finding a value.
+    /// Extra cost of extracting a value, in estimated nanoseconds. It grows with the size of a JSON document.
     pub fn cost(self) -> u64 {
         if let Self::Json(root) = self { 1000 + root.text_bytes() as u64 } else { 0 }
     }

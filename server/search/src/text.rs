@@ -4,9 +4,9 @@ use rust_stemmers::{Algorithm, Stemmer};
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-/// Shorter and longer words are their own stems.
+/// The lengths of words that are stemmed. Shorter and longer words are left unchanged.
 const STEMMED_BYTES: RangeInclusive<usize> = 4..=64;
-/// The most input that an error repeats.
+/// Maximum bytes of input that an error message quotes.
 const EXCERPT_BYTES_MAX: usize = 40;
 
 /// The words that are too common to be indexed. The default is Redis's list for English.
@@ -41,7 +41,7 @@ impl StopWords {
     }
 }
 
-/// What a byte is to a word: a part that is already folded, one that may need folding, an escape, or no part.
+/// Byte classes: a word byte that is already folded, one that may need case folding, and an escape. Separators are 0.
 const PLAIN: u8 = 1;
 const UNFOLDED: u8 = 2;
 const ESCAPE: u8 = 4;

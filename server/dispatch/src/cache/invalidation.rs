@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
-/// How often a command starts again because keys have moved, or its first phase has taken too long.
+/// Maximum attempts of a command. It restarts if keys have moved, or if its first phase has taken too long.
 const ATTEMPTS_MAX: usize = 16;
 /// The time that this node gets to learn that a stopped partition has started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
@@ -41,12 +41,13 @@ pub enum StepFailure {
 struct Holders {
     count: u16,
     scope: Scope,
-    /// Those whose only replica has shut down.
+    /// The partitions whose only replica has shut down.
     stopped: Vec<u16>,
 }
 
 impl Holders {
-    /// Whether a partition's reply to a step confirms them. One that knows of more may have sent keys there.
+    /// Whether the partition count in a step's reply confirms this list. A partition that knows of more partitions may
+    /// have migrated keys to them.
     fn are_all(&self, known: i64) -> bool {
         (1..=self.count.into()).contains(&known)
     }
@@ -64,7 +65,7 @@ impl CacheSteps {
         }
     }
 
-    /// `None` if a node shuts down or comes back first, since `work` may wait for it in vain.
+    /// Runs `work`, but returns `None` if the set of stopped partitions changes first: `work` might never finish.
     async fn unless_stops_change<T>(&self, holders: &Holders, work: impl Future<Output = T>) -> Option<T> {
         let changed = async {
             let Some(metadata) = self.router.routes.metadata() else { return std::future::pending().await };
@@ -93,8 +94,7 @@ impl CacheSteps {
         }
     }
 
-    /// Runs a step in some partitions, and returns their replies, which are numbers. That of a partition whose keys
-    /// have been merged or split is 0.
+    /// Runs a step in some partitions, and returns their integer replies; 0 where the mode has changed.
     async fn ask_partitions<'a, W: IntoIterator<Item = &'a [u8], IntoIter: Clone>>(
         &self,
         sender: Sender,
@@ -182,7 +182,7 @@ impl CacheSteps {
             let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
             match known?.into_iter().position(|known| !holders.are_all(known)) {
                 Some(at) => _ = self.router.refresh_key_map(ids[at]).await,
-                // Position 0 says that values may be stale.
+                // A feed at position 0 marks values as possibly stale, so stopped partitions must not miss it.
                 None if progress.is_some_and(|it| it.position > 0) || self.skip(skipped).await? => return Ok(()),
                 None => {}
             }

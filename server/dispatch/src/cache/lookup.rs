@@ -1,4 +1,4 @@
-//! CACHE.GET with a lease: a read, a claim if the lease is free, and a wait while another client holds it.
+//! CACHE.GET with a cache lease: a read, a claim if the lease is free, and a wait while another client holds it.
 
 use super::{CacheSteps, Sender};
 use crate::batch::{Delivery, Failure};
@@ -22,7 +22,7 @@ pub struct Answer {
     pub reply: Bytes,
 }
 
-/// A step on one key, with its numbers.
+/// A step on one key, with its numeric arguments.
 type Step<'a> = (&'a [u8], smallvec::SmallVec<[u64; 3]>);
 
 /// What a client asks for at each key.
@@ -88,7 +88,7 @@ impl CacheSteps {
         Ok(answers)
     }
 
-    /// Reads keys, and claims the leases of those that need to be computed.
+    /// Reads keys, and claims the cache leases of the keys whose values must be computed.
     pub async fn look_up(&self, sender: Sender, keys: &[&[u8]], request: Request) -> Result<Vec<Answer>, Failure> {
         let probes: Vec<Step<'_>> = keys.iter().map(|key| request.step(key, &[])).collect();
         let mut answers = self.ask_keys(sender, &PROBE, &probes).await?;
@@ -100,7 +100,7 @@ impl CacheSteps {
         let (claimed, claims): (Vec<_>, Vec<Step<'_>>) = answers.iter().enumerate().filter_map(claim).unzip();
         if !claims.is_empty() {
             let granted = match self.ask_keys(sender, &CLAIM, &claims).await {
-                // A value that is still fresh is worth more than an error.
+                // If only early refreshes were claimed, return the values, which are still fresh, instead of the error.
                 Err(_) if claimed.iter().all(|(_, deadline)| *deadline != 0) => Vec::new(),
                 granted => granted?,
             };
@@ -126,7 +126,7 @@ impl CacheSteps {
         (before < max).then_some(waiter)
     }
 
-    /// Waits until a key has a stored or shared value, the client has its lease, or the time is over.
+    /// Waits until the key has a stored or shared value, the client gets the cache lease, or the wait times out.
     pub async fn wait_for_value(
         Waiter(this): &Waiter,
         sender: Sender,

@@ -26,19 +26,19 @@ pub(crate) struct Attempt<'a> {
     resolver: &'a Arc<Resolver>,
     pub id: TransactionId,
     pub intent: Intent,
-    /// The partitions in which it may hold a lock.
+    /// The partitions in which the attempt may hold a lock.
     locked: BTreeSet<PartitionId>,
     /// Whether a COMMIT was sent whose outcome is not known.
     is_in_doubt: bool,
-    /// The time from which it may no longer commit, because a key that it has seen has expired.
+    /// The earliest expiry time of the keys seen. From then on, the attempt may not commit.
     pub deadline: UnixMs,
-    /// What it has read in the commit partition without a lock, and whether its program there needs memory.
+    /// The values read without locks in the commit partition, and whether the program there needs memory.
     pub read_set: Option<(ReadSet, bool)>,
-    /// Whether fetching or validating a key leaves its recency alone.
+    /// Whether fetching or validating a key leaves its access time unchanged.
     pub no_touch: bool,
     /// Whether the commit returns only after the participants have applied it.
     pub awaits_apply: bool,
-    /// The time after which a PREPARE that needs memory counts as refused. Otherwise its leader decides.
+    /// How long to wait for a PREPARE that needs memory before it counts as refused. `None` leaves that to the leader.
     pub growth_wait: Option<Duration>,
 }
 
@@ -137,7 +137,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// [`Attempt::ask`] with a result for each partition. If they may wait, none is asked after one has failed.
+    /// Like [`Attempt::ask`], with a result for each partition. When asked in order, it stops at the first failure.
     pub async fn ask_each(
         &mut self,
         requests: Vec<(PartitionId, BytesMut)>,
@@ -177,7 +177,8 @@ impl<'a> Attempt<'a> {
         Ok(all)
     }
 
-    /// Resolves once the steps must not be waited for any longer, since the attempt has locks in other partitions.
+    /// Resolves when the attempt should stop waiting for `steps`, because it holds locks in other partitions: a
+    /// partition has no leader, or `growth_wait` has passed.
     async fn until_held_up(&self, steps: &[RoutedBatch]) -> AbortReason {
         if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
             return std::future::pending().await;
@@ -198,7 +199,7 @@ impl<'a> Attempt<'a> {
         bytes: BytesMut,
         client: ClientId,
     ) -> Result<RoutedBatch, AbortReason> {
-        // The locks of the connection's previous transaction would be a conflict.
+        // Send pending APPLY steps first, or the locks of the connection's previous transaction would conflict.
         self.resolver.flush_outbox(partition);
         let mut step = self.resolver.router.step(partition, bytes, client);
         step.batch.is_brief = true;
@@ -257,7 +258,7 @@ impl<'a> Attempt<'a> {
         if is_certain { Ok(replies) } else { Err(AbortReason::Failed(Failure::Uncertain)) }
     }
 
-    /// Also returns the number of steps from the COMMIT on.
+    /// Encodes the commit sub-batch. Also returns its number of steps from the COMMIT on.
     fn encode_commit(&self, forgotten: &[TransactionId], decision: &Decision, own: Option<&[u8]>) -> (BytesMut, usize) {
         let (mut bytes, mut encoded) = (BytesMut::with_capacity(2 * STEP_BYTES), Vec::with_capacity(STEP_BYTES));
         let (read_set, grows) = self.read_set.as_ref().map_or((None, false), |(read, grows)| (Some(read), *grows));

@@ -30,11 +30,11 @@ pub(crate) enum AbortReason {
     Conflict(PartitionId),
     /// This partition has no leader, or a lock there is not being released.
     HeldUp(PartitionId),
-    /// It was taken for abandoned, a key has expired under its locks, or keys have moved.
+    /// The attempt was presumed abandoned, a key has expired under its locks, or keys have moved.
     Aborted,
-    /// It has to begin again with more locks.
+    /// The transaction must restart with more locks.
     Restart,
-    /// A key that it has read without a lock has changed.
+    /// A key that was read without a lock has changed.
     Outdated,
     /// A watched key has changed.
     Dirty,
@@ -47,22 +47,22 @@ pub(crate) enum AbortReason {
 pub(crate) enum Fate {
     Committed(Decision),
     Aborted,
-    /// If it has committed, every participant has applied it.
+    /// The decision was dropped. If the transaction committed, every participant has applied it.
     Forgotten,
 }
 
 /// What the participants have done with an APPLY.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Applied {
-    /// Each had its lock, and has applied.
+    /// Every participant still held its lock, and has applied the transaction.
     Now,
-    /// One had released its lock before.
+    /// A participant had already released its lock.
     OrReleased,
-    /// One has not answered.
+    /// A participant has not answered.
     NotEverywhere,
 }
 
-/// Has the participants of decided transactions apply or abort them, and the commit partitions forget them.
+/// Finishes decided transactions: participants apply or abort them, and commit partitions drop their decisions.
 pub(crate) struct Resolver {
     router: Arc<Router>,
     /// For each partition, the decisions that all participants have applied.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// An outbox with this much is sent at once.
+/// An outbox is flushed as soon as it holds this many bytes.
 const BYTES_MAX: usize = 4096;
 
 /// A committed transaction, and the number of participants that have not confirmed its APPLY.

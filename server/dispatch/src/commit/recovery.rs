@@ -13,9 +13,9 @@ use larder_replication::partition::Role;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-/// The age from which a lock's coordinator is asked.
+/// The age of a lock at which its coordinator is probed.
 const LOCK_AGE_NS: u64 = 450_000_000;
-/// The age from which a decision is dropped without its coordinator. That one needs it only after a lost reply.
+/// The age at which a decision is dropped without its coordinator, which needs it only after a lost reply.
 const DECISION_AGE_NS: u64 = 30_000_000_000;
 /// The pause before the same record is handled again.
 const REPEAT_NS: u64 = 950_000_000;
@@ -52,7 +52,8 @@ impl Resolver {
         }
     }
 
-    /// Followers keep a schedule too, so that a new leader need not wait again.
+    /// Resolves a partition's overdue locks and decisions, if this node leads it. Followers track the due times too, so
+    /// that a new leader need not wait again.
     fn check_records(self: &Arc<Self>, partition: PartitionId, schedule: &mut Schedule) {
         let Some(state) = self.router.partition(partition).enter() else { return };
         let (all, now_ns) = (state.keyspace.transactions(), (self.router.env.boot_ns)());

@@ -102,8 +102,8 @@ impl Coordinator {
         Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), slow, ..replies_of(all) }
     }
 
-    /// [`Coordinator::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
-    /// need none are run all the same.
+    /// [`Coordinator::deliver_all`] for batches of independent commands: if a leader is out of memory, the commands
+    /// that need no memory still run.
     pub async fn deliver_independent(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
         self.router.deliver_with(routed_batches, now, |routed, sent| self.await_independent(routed, sent, now)).await
     }
@@ -122,7 +122,7 @@ impl Coordinator {
         }
     }
 
-    /// If a batch of independent commands was refused for some of them, delivers the others.
+    /// If a batch of independent commands was refused because of some of its commands, delivers the others.
     async fn deliver_unrefused(&self, routed: &RoutedBatch, settled: Delivery) -> Delivery {
         let grows: fn(&CommandSpec) -> bool = |spec| spec.flags.contains(Flags::DENYOOM);
         let writes: fn(&CommandSpec) -> bool = CommandSpec::needs_durability;
@@ -186,7 +186,7 @@ impl Coordinator {
     }
 }
 
-/// Merges the replies of a batch from which some commands were left out: those that were `refused` get `rejection`.
+/// Completes the replies of a batch from which the `refused` commands were left out: these get `rejection`.
 fn fill_in(replies: &Replies, refused: &[bool], rejection: &Rejection) -> Replies {
     let mut all = Replies::default();
     let mut out = ReplyBuffer::default();

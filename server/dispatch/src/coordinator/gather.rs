@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// After more conflicts than this, a transaction locks whole partitions, where it cannot meet another one.
 pub(crate) const CONFLICTS_MAX: u32 = 4;
-/// Longer programs are prepared, which reserves their memory, and not copied into the decision.
+/// Maximum size of a program that is copied into the decision. A longer one is prepared, which reserves its memory.
 pub(crate) const DECIDED_BYTES_MAX: usize = 64 * 1024;
 
 impl Coordinator {
@@ -43,7 +43,7 @@ impl Coordinator {
         let may_wait = history.is_ordered || history.is_exclusive || self.has_contended_key(history);
         let _permit = self.runs[usize::from(may_wait)].acquire().await;
         match self.gather(request, history).await {
-            // A script runs all the same, since it may be one that frees memory.
+            // A script still runs when memory is full, since it may free memory.
             Err(AbortReason::Failed(Failure::OutOfMemory)) if !request.batch.denyoom && !history.is_full => {
                 history.is_full = true;
                 Err(AbortReason::Restart)
@@ -71,7 +71,7 @@ impl Coordinator {
         history.keys.iter().take(16).any(|(_, key)| self.is_contended([key], now_ns))
     }
 
-    /// Answers commands that only read from validated reads, if those suffice.
+    /// Runs read-only commands on validated reads, without locks. Restarts the transaction if they write or publish.
     async fn gather_unlocked(
         &self,
         request: Request<'_>,
@@ -124,12 +124,12 @@ impl Coordinator {
         }
         let mut demand = Demand::of(&history.map, history.keys.iter())?;
         setup.partitions.iter().filter(|_| history.is_exclusive).for_each(|partition| demand.conditions(*partition));
-        // Even under whole locks the first keys are prepared, since the watched ones are among them.
+        // Prepare the initial keys even under partition locks, since they include the watched keys.
         let (mut workspace, mut locking) = (Workspace::new(setup), Locking { attempt, grows, locks_keys: true });
         workspace.inputs.absorb(locking.supply(demand).await?);
         (locking.attempt.intent.waits, locking.locks_keys) = (false, !history.is_exclusive);
         self.watches.check_watches(request.watches, locking.attempt.id).await?;
-        // Only its own partition may find that a key has expired: its clock may be behind, or the key watched.
+        // Only a key's own partition may expire it: that partition's clock may be behind, or the key may be watched.
         if history.checks_expiry() && workspace.inputs.fix_time() >= Some(locking.attempt.deadline) {
             return Err(AbortReason::Aborted);
         }
@@ -138,10 +138,10 @@ impl Coordinator {
         history.moved_bytes = outcome.moved_bytes;
         let has_locked = attempt.has_locks() && !outcome.is_killed;
         if has_locked || !outcome.messages.is_empty() {
-            // Nothing can be evicted under whole locks, so waiting for memory would be in vain.
+            // Nothing can be evicted under partition locks, so do not wait for memory there.
             let long = outcome.programs.extract_if(.., |_, program| program.len() > DECIDED_BYTES_MAX).collect();
             attempt.prepare_programs(long, growing.filter(|_| !history.is_exclusive)).await?;
-            // The transaction's time is that of its first round. Only keys that it has locked later were seen later.
+            // The transaction's time is that of its first round, so expiry matters only if it locked keys later.
             attempt.deadline = match history.keys.len() > known_keys && history.checks_expiry() {
                 true => attempt.deadline.min(outcome.deadline),
                 false => UnixMs::MAX,
@@ -153,7 +153,7 @@ impl Coordinator {
         Ok((outcome.replies, has_locked))
     }
 
-    /// Lets a successful run show in the statistics and in the recency of its keys.
+    /// Records a successful run in the statistics, and updates the access times of its keys.
     pub(super) fn conclude_run(&self, outcome: &Outcome) {
         self.count_run(outcome);
         outcome.accesses.publish(&self.router);
@@ -191,8 +191,8 @@ impl Coordinator {
         }
     }
 
-    /// Runs the commands, and supplies what they demand. If they take long, they start again on another thread, with
-    /// the inputs so far.
+    /// Runs the commands, and serves their fetch requests. If they take long, they restart on another thread, with the
+    /// inputs fetched so far.
     pub(super) async fn run_workspace(
         &self,
         mut workspace: Box<Workspace>,

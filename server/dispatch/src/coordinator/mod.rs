@@ -48,7 +48,7 @@ use tokio::sync::Semaphore;
 /// How long a transaction is tried again after it was first held up by anything but a conflict.
 const PATIENCE_NS: u64 = 5_000_000_000;
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// For how long a conflict marks keys as contended, and the size of the table of marks.
+/// How long a conflict marks keys as contended, and the size of the hash table of those marks.
 const CONTENDED_NS: u64 = 1_000_000_000;
 const CONTENDED_BUCKETS: usize = 2048;
 /// Of a transaction's keys in a partition, only the first few are marked or looked up.
@@ -66,7 +66,7 @@ pub struct Request<'a> {
     pub is_expensive: bool,
     /// Whether the commands use keys of several slots together, for which a small cluster changes its mode.
     pub needs_several_slots: bool,
-    /// Is set if the transaction turns out to be expensive.
+    /// Receives the transaction's cost, if it turns out to be expensive.
     pub expense: Option<&'a OnceLock<Box<Expense>>>,
 }
 
@@ -98,10 +98,10 @@ pub struct AttemptHistory {
     is_exclusive: bool,
     /// Whether keys may be fetched before a script uses them.
     anticipates: bool,
-    /// Whether locks were refused for a full disk, and whether the commands cannot do without the log.
+    /// Whether locks were refused because a disk is full, and whether the commands need a log entry.
     is_disk_full: bool,
     needs_log: bool,
-    /// Whether the commands are independent, so that none may fail for the length of the others' replies.
+    /// Whether the commands are batched writes of a pipeline, so that none may fail because other replies are too long.
     is_shared: bool,
     /// Whether a read without locks was tried.
     has_read: bool,
@@ -112,7 +112,7 @@ pub struct AttemptHistory {
     /// The boot time at which the current attempt began, and the bytes that it has moved.
     attempt_begun_ns: u64,
     moved_bytes: u64,
-    /// The keys that the commands have declared or lacked.
+    /// The keys that the commands have declared, or fetched on demand.
     keys: BTreeSet<Name>,
 }
 
@@ -159,13 +159,13 @@ pub struct Coordinator {
     resolver: Arc<Resolver>,
     placement: Arc<KeyPlacement>,
     watches: Arc<Watches>,
-    /// By the hash of a key, the boot time until which a conflict counts.
+    /// Contention marks: by key hash, the boot time until which the key counts as contended.
     contended: Vec<AtomicU64>,
-    /// By the hash of a script or command.
+    /// Backoff state for optimistic attempts, by script hash or command id.
     backoffs: Vec<optimistic::Backoff>,
     scratch_pool: Arc<workspace::scratch::ScratchPool>,
-    /// Limits the coordinator-run transactions; further ones wait without locks. Those that may wait for locks have the
-    /// second half, so that a hot key holds up no others.
+    /// Limits concurrent coordinator-run transactions; further ones wait without holding locks. Transactions that may
+    /// wait for locks use the second semaphore, so that a hot key does not stall the others.
     runs: [Semaphore; 2],
     hash_seed: HashSeed,
 }
@@ -243,7 +243,7 @@ impl Coordinator {
                     }
                     Err(AbortReason::Dirty) => return Delivery::Dirty,
                     Err(AbortReason::Busy) => return Delivery::Applied(busy(request.batch.count)),
-                    // Locks need the log, so commands that may only read try without them until they succeed.
+                    // Locks need the log, so on a full disk, possibly read-only commands keep retrying without locks.
                     Err(AbortReason::Failed(Failure::DiskFull)) if history.may_only_read(request) => {
                         (history.is_disk_full, history.has_read) = (true, false);
                         AbortReason::Aborted

@@ -19,7 +19,7 @@ use larder_replication::partition::{Replies, Role};
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// With more keys, one sub-batch is a small part of the cost.
+/// Maximum keys of an optimistic attempt. With more, saving one sub-batch gains little.
 const KEYS_MAX: usize = 16;
 /// The size of the table of [`Backoff`]s.
 pub const KINDS: usize = 256;
@@ -82,7 +82,7 @@ impl Coordinator {
             located().filter(|(id, _)| self.router.liveness.is_responsive(*id, now.boot_ns)).filter_map(|(id, _)| {
                 match self.router.partition(id).role() {
                     role @ (Role::Leader | Role::Follower(_)) => Some((role == Role::Leader, id)),
-                    // A local PREPARE of a solo partition is a plain call.
+                    // A solo partition gains nothing: its local PREPARE is just a function call.
                     Role::Solo | Role::Absent => None,
                 }
             });
@@ -121,7 +121,7 @@ impl Coordinator {
         if workspace.inputs.fix_time() >= Some(attempt.deadline) {
             return Err(AbortReason::Restart);
         }
-        // What stale values have led to says nothing about the next attempt.
+        // Use a throwaway history: a run on possibly stale values must not influence the next attempt.
         let mut unused = AttemptHistory::new(std::sync::Arc::clone(&history.map));
         let mut outcome =
             self.run_workspace(workspace, Source::Nowhere, &mut unused).await.or(Err(AbortReason::Restart))?;

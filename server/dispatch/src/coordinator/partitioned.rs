@@ -146,7 +146,7 @@ impl Partitioned {
         Self::divide(map, request, false)
     }
 
-    /// The same for reads, whose MGETs become one for each partition. They then share their errors.
+    /// Like [`Self::of`], but combines the MGETs for each partition into one. An error then affects all of them.
     pub fn merging_mgets(map: &KeyMap, request: Request<'_>) -> Option<Self> {
         Self::divide(map, request, true)
     }
@@ -232,7 +232,7 @@ impl Partitioned {
         self.parts.get(&partition).map_or(&[], |part| &part.keys)
     }
 
-    /// Joins the replies of the parts.
+    /// Assembles the client's replies from the replies of the partitions.
     fn answer(&self, parts: &BTreeMap<PartitionId, Vec<Bytes>>, messages: &[Bytes]) -> Option<Replies> {
         let (mut out, mut all) = (ReplyBuffer::default(), Replies::default());
         let reply = |(partition, at): &Position| parts.get(partition)?.get(*at).cloned();
@@ -290,7 +290,7 @@ fn join_elements<'a>(
 }
 
 impl Coordinator {
-    /// `None` if keys keep changing.
+    /// Answers a read-only transaction by a validated read. `None` if its keys keep changing.
     pub(super) async fn read_partitioned(
         &self,
         split: &Partitioned,
@@ -368,7 +368,7 @@ impl Coordinator {
         let mut replies = attempt.commit(BTreeMap::new(), &commands, request.batch.client).await?.unwrap_or_default();
         let messages = replies.split_off(own.map_or(0, |part| part.count).min(replies.len()));
         parts.entry(commit_partition).or_insert(replies);
-        // It has committed. If replies were lost, the client must not take the error for a refusal.
+        // The transaction has committed, so lost replies are reported as uncertain, never as a refusal.
         Ok((split.answer(&parts, &messages).ok_or(AbortReason::Failed(Failure::Uncertain))?, true))
     }
 
@@ -378,8 +378,8 @@ impl Coordinator {
         split.parts.values().filter(|part| self.is_contended(&part.keys, now_ns)).count() > 1
     }
 
-    /// The partition of a contended key, else the one with most keys, preferably led here. If locks are taken in
-    /// order, it is the last.
+    /// Picks the partition of a contended key, else the one with the most keys, preferably led here. If locks are taken
+    /// in order, picks the last partition.
     fn choose_commit_partition(&self, split: &Partitioned, history: &mut AttemptHistory) -> PartitionId {
         let now_ns = self.router.now().boot_ns;
         let is_contended = |part: &Part| self.is_contended(&part.keys, now_ns);

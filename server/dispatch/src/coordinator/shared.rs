@@ -1,6 +1,6 @@
-//! Independent commands of a pipeline that share their rounds, as one partitioned transaction.
+//! Batched reads and batched writes: independent commands of a pipeline that run as one partitioned transaction.
 //!
-//! They take effect at one instant, which satisfies every `pipeline-order`. Nothing here insists: where the transaction
+//! They take effect at one instant, which satisfies every `pipeline-order`. This is best effort: if the transaction
 //! fails, the caller sends the commands one by one.
 
 use super::partitioned::Partitioned;
@@ -12,9 +12,10 @@ use larder_engine::{CommandSpec, Family};
 use larder_protocol::Flags;
 use larder_replication::partition::Replies;
 
-/// The second attempt commits where the first has met a lock, and the third queues for its locks.
+/// The second attempt commits in the partition where the first met a lock, and the third queues for its locks.
 const ATTEMPTS_MAX: usize = 3;
-/// Queueing takes a round for each partition, and one transaction at a time. Fewer commands are faster one by one.
+/// Minimum batch size for queueing for locks, which takes a round for each partition and admits one transaction at a
+/// time. Smaller batches are faster one by one.
 const QUEUEING_COMMANDS_MIN: u32 = 128;
 
 /// Whether a command adds elements that clients may be blocked for.
@@ -35,8 +36,8 @@ impl Coordinator {
         Some(replies)
     }
 
-    /// Commits independent writes together. `None` if nothing was done. `distributed` has those of them that would be
-    /// distributed transactions by themselves; only they are counted, and shown to the learner of affinity rules.
+    /// Commits batched writes. `None` if nothing was done. `distributed` lists the writes that would be distributed
+    /// transactions by themselves; only these are counted, and sampled for learning affinity rules.
     pub async fn write_together(&self, batch: &EncodedBatch, distributed: &[EncodedBatch]) -> Option<Delivery> {
         let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
         let (request, begun_ns) = (Request::new(batch), self.router.now().boot_ns);

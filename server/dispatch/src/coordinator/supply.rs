@@ -1,4 +1,4 @@
-//! Gets a workspace what it demands from the partitions: under locks, or by validated reads.
+//! Serves a workspace's fetch requests from the partitions: under locks, or by validated reads.
 
 use super::validated_read::Read;
 use super::{AttemptHistory, Coordinator};
@@ -24,9 +24,9 @@ use larder_keyspace::{Keyspace, Scope};
 use larder_protocol::scan;
 use std::collections::BTreeMap;
 
-/// Each round without locks validates all keys so far. After this many validations, a transaction takes locks.
+/// Maximum key validations before a transaction takes locks. Each round without locks revalidates all keys so far.
 const VALIDATIONS_MAX: usize = 32 * 1024;
-/// A sub-batch counts as this many of them.
+/// The overhead of a sub-batch, counted in key validations.
 const SUB_BATCH_VALIDATIONS: usize = 16;
 
 pub(super) const TOO_LARGE: AbortReason = AbortReason::Failed(Failure::TooLarge);
@@ -35,7 +35,7 @@ pub(super) const TOO_LARGE: AbortReason = AbortReason::Failed(Failure::TooLarge)
 pub(super) enum Item {
     Absent,
     Exported(Bytes),
-    /// It has this many bytes, and stays in its partition.
+    /// A value of this many bytes, which stays in its partition.
     Large(usize),
 }
 
@@ -44,9 +44,9 @@ pub(super) enum Item {
 pub(super) enum Need {
     /// A command uses it.
     Key,
-    /// A command may use it soon. It is left out if its partition refuses.
+    /// A command is predicted to use the key. The key is skipped if its partition refuses.
     Anticipated,
-    /// It is large, and was fetched before. Now its value is needed.
+    /// The value of a large key, of which an earlier fetch returned only the size.
     Whole,
 }
 
@@ -57,15 +57,15 @@ struct Part {
     dry_run: BytesMut,
 }
 
-/// What a workspace asks for in one round.
+/// A fetch request: what a workspace asks of the partitions in one round.
 #[derive(Default)]
 pub(super) struct Demand(BTreeMap<PartitionId, Part>);
 
-/// The answer to a [`Demand`].
+/// A fetch result: the answer to a [`Demand`].
 #[derive(Default)]
 pub(super) struct Supply {
     pub conditions: Vec<(PartitionId, Conditions)>,
-    /// Each with a time before which it does not expire.
+    /// The fetched items, each with a lower bound on its expiry time.
     pub items: Vec<(Name, Item, UnixMs)>,
     /// The wanted replies of each dry run.
     pub replies: BTreeMap<PartitionId, Vec<Bytes>>,
@@ -144,7 +144,7 @@ impl Supply {
                 (None, Some(0)) => Item::Absent,
                 (None, bytes) => Item::Large(bytes?.try_into().ok()?),
             };
-            // `deadline` is the nearest of all these keys, and some may never be used.
+            // `deadline` is the earliest of all these keys, some of which may never be used. Prefer the key's own.
             let own = match &item {
                 Item::Absent => Some(UnixMs::MAX),
                 Item::Exported(exported) => Keyspace::deadline_of_export(exported),
@@ -334,7 +334,7 @@ impl Source<'_, '_> {
         demand: Demand,
         history: &mut AttemptHistory,
     ) -> Result<Supply, AbortReason> {
-        // The next attempt locks these keys in order. Under whole locks, it need not know them.
+        // Record the keys, so that the next attempt can lock them in order. Partition locks make that unnecessary.
         for ((database, need), keys) in demand.0.values().flat_map(|part| &part.fetches) {
             if *need == Need::Key && !history.is_exclusive {
                 history.keys.extend(keys.iter().map(|key| (*database, key.clone())));

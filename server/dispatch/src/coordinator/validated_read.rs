@@ -1,7 +1,7 @@
 //! Reads of several partitions without locks or log entries.
 //!
 //! Each partition reports how long the keys have been unchanged. If all ages exceed the duration of the round, the
-//! values existed together when it began. Like leases, this depends only on the rates of clocks. Otherwise a second
+//! values all existed when it began. Like leader leases, this depends only on the rates of clocks. Otherwise a second
 //! round checks that the keys are still unchanged.
 
 use super::Coordinator;
@@ -95,7 +95,7 @@ impl Coordinator {
                     Delivery::Failed(Failure::KeysMoved) | Delivery::Dirty => return Err(AbortReason::Aborted),
                     Delivery::Failed(failure) => return Err(AbortReason::Failed(failure)),
                 };
-                // A reply that was too long still holds its memory.
+                // A reply that was too long still holds its memory, so treat an error as exceeding the limit.
                 bytes = if one_by_one && replies.bytes.starts_with(b"-") {
                     usize::MAX
                 } else {

@@ -26,7 +26,7 @@ use std::time::Duration;
 const WAIT_NS: u64 = 3_000_000_000;
 /// Interval at which the local replica is polled.
 const POLL_PAUSE: Duration = Duration::from_millis(2);
-/// The least time between two polls of any requests of this node, on average.
+/// Minimum average interval between polls, over all requests that this node is recovering.
 const POLL_SPACING: Duration = Duration::from_micros(50);
 
 /// The requests that this node has forwarded, and whose outcomes it can recover.
@@ -34,7 +34,7 @@ pub(crate) struct Outcomes {
     routes: Arc<Routes>,
     env: Env,
     next_request_id: AtomicU64,
-    /// Has a further reference for each request whose outcome is being recovered.
+    /// The reference count is the number of recoveries in progress, plus one.
     recoveries: Arc<()>,
     fencing: Fencing,
 }

@@ -27,8 +27,8 @@ const EXTRA_WAIT_NS: u64 = 1_000_000_000;
 const FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Outcomes {
-    /// Asks the leader for the final outcome of a shared request, which was sent at boot time `sent_ns`. Gives up a
-    /// little after `until_ns`.
+    /// Asks the leader for the final outcome of a request that all replicas record, sent at boot time `sent_ns`. Gives
+    /// up a little after `until_ns`.
     pub(crate) async fn query_outcome(&self, trace: &OutcomeTracker, sent_ns: u64, until_ns: u64) -> RecoveredOutcome {
         let until_ns = until_ns.max((self.env.boot_ns)()) + EXTRA_WAIT_NS;
         while let Some(left_ns) = until_ns.checked_sub((self.env.boot_ns)()) {
@@ -96,8 +96,8 @@ impl Outcomes {
     }
 }
 
-/// Whether a time that another node has measured began before one measured here, given that it ended earlier. As for
-/// leases, the rates of clocks are assumed to be within 20 % of each other.
+/// Whether an interval that another node has measured began before one measured here, given that it ended earlier. As
+/// for leader leases, the rates of clocks are assumed to be within 20 % of each other.
 fn spans(their_ns: u64, own_ns: u64) -> bool {
     their_ns / 5 * 4 > own_ns
 }
@@ -125,7 +125,7 @@ pub(crate) async fn serve_fenced(partition: &Partition, request_id: RequestId) -
     }
 }
 
-/// The last reply is empty if the others are those of the request. Otherwise it is a time, as `u64` in little endian.
+/// Encodes an outcome as the request's replies plus an empty one, or as the `AbsentFor` time, a little-endian `u64`.
 fn encode(outcome: RecordedOutcome) -> Replies {
     match outcome {
         RecordedOutcome::Applied(mut replies) => {

@@ -10,7 +10,7 @@ use larder_protocol::{Args, ReplyBuffer};
 use std::time::Duration;
 
 const GROUP_BYTES_MAX: usize = 200;
-/// How often a change is based on the rules anew, and how long this node may take to learn of their next version.
+/// Maximum attempts to change the rules after version conflicts, and the wait for their next version to arrive here.
 const TRIES_MAX: usize = 5;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! Affinity rules: feeds the learner with the samples of all nodes, and executes LARDER AFFINITY.
+//! Learns affinity rules: feeds the learner with the samples of all nodes, and measures the keys of each rule.
 
 use super::KeyPlacement;
 use crate::batch::Delivery;
@@ -84,7 +84,7 @@ impl KeyPlacement {
         Some(learner)
     }
 
-    /// `None` if the rules cannot be measured.
+    /// The sizes and limits on which the learner bases its decisions. `None` if the rules cannot be measured.
     pub(super) async fn facts(&self, affinity: &Affinity) -> Option<Facts> {
         let (mut facts, map) =
             (Facts { now: self.router.env.unix_ms(), ..Facts::default() }, self.router.routes.sharded_map());

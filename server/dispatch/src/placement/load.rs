@@ -10,7 +10,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 
 impl KeyPlacement {
-    /// Splits and merges partitions by their load while this node is in charge of the key map, until it shuts down.
+    /// Splits and merges slot ranges by their load while this node is in charge of the key map, until it shuts down.
     pub(crate) async fn balance_load(this: Weak<Self>) {
         let mut balancer = Balancer::default();
         while let Some(env) = this.upgrade().map(|this| this.router.env) {

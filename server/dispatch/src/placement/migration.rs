@@ -38,18 +38,18 @@ const STEP_ITEMS: usize = 1024;
 const STEP_BYTES: usize = 1024 * 1024;
 /// The items of one command, whose memory is prefetched together.
 const COMMAND_ITEMS: usize = 32;
-/// A step that may pass a full node's limit for a moment is kept this small, and cannot move an item of twice the size.
+/// The size of a step that is exempt from a full node's memory limit. No step of over twice this size is exempt.
 const EXEMPT_STEP_BYTES: usize = 16 * 1024;
-/// Until a step is nearly full, it lists further items, which costs no log entry.
+/// Maximum listings to fill one step. A listing costs no log entry.
 const LISTINGS_MAX: usize = 32;
 /// A larger item would be locked for too long. It is pinned to its partition until it has shrunk.
 const ITEM_BYTES_MAX: usize = 64 << 20;
 const PINS_MAX: usize = 256;
 const UNPIN_PERIOD_NS: u64 = 2_000_000_000;
-/// A new plan supersedes a migration only so often, or more often if that has stalled.
+/// Maximum overlapping migrations before a new plan must wait, and the higher limit once migration has stalled.
 const MIGRATIONS_MAX: usize = 3;
 const STALLED_MIGRATIONS_MAX: usize = 16;
-/// A migration has stalled after this many failed steps. It is then tried again only once in so many calls.
+/// Failed steps after which a migration counts as stalled, and the calls that it then skips between retries.
 const STALLED_FAILURES: u32 = 8;
 const STALLED_SKIPS: u32 = 8;
 /// How long a step keeps its keys locked while a target waits for memory, besides the time that its bytes take.
@@ -173,7 +173,7 @@ impl<'a> Change<'a> {
             encoded_batch::encode_words(&mut exports, &EXPORT, own_keys(database), keys.clone());
             push(self.programs.entry(source).or_default(), &REMOVE_MOVED, database, keys);
         }
-        // A local leader answers at once, and has other clients, too.
+        // A local leader answers without suspending this task, so yield to other clients.
         yield_now().await;
         let replies = self.attempt.ask(vec![(source, exports)]).await?.remove(0);
         yield_now().await;
@@ -206,7 +206,7 @@ impl<'a> Change<'a> {
         next.version = self.placement.router.now().tick.max(next.version + 1);
         next.changed_at.extend(self.programs.keys().map(|partition| (*partition, next.version)));
         let next = Arc::new(next);
-        // They cannot change while the first partition has this step's lock.
+        // The feeds cannot change while the first partition holds this step's lock.
         let feeds = self.placement.router.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
         let programs = self.programs.into_iter().map(|(partition, mut program)| {
             let words: [&[u8]; 2] = [&Ownership { partition, map: Arc::clone(&next) }.encode(), &feeds];
@@ -223,7 +223,7 @@ impl<'a> Change<'a> {
 
 #[derive(Default)]
 pub(crate) struct Migrator {
-    /// The scan positions that the last step has covered. The next one locks twice as many.
+    /// The number of scan positions that the last step covered. The next step locks twice as many.
     width: Option<u64>,
     failures: u32,
     was_out_of_memory: bool,
@@ -348,7 +348,7 @@ impl Migrator {
         if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
             change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
         }
-        // The link may be slow instead.
+        // Allow for a slow link, which looks the same as a wait for memory.
         change.attempt.growth_wait = Some(MEMORY_WAIT + transfer_time(bytes) * (1 << self.failures.min(6)));
         change.transfer(source, &items, next).await
     }
@@ -360,7 +360,7 @@ impl Migrator {
         let Some((key, &source)) = due else { return Ok(false) };
         let mut next = map.clone();
         next.pins.remove(key);
-        // Partitions know that no hash tag is divided only if they learn of the end of the last pin.
+        // All partitions take part in removing the last pin, so that they learn that no hash tag is divided any more.
         let others = if next.pins.is_empty() { map.partitions() } else { [source, next.partition_of(key)].into() };
         let mut change = Change::begin(placement, map, others).await?;
         change.lock_source(source, &next).await?;
@@ -373,8 +373,8 @@ impl Migrator {
     }
 }
 
-/// The partitions whose nodes have memory for `bytes` more, or hold `source` too and so gain nothing. Otherwise a full
-/// node would block the migration that relieves it.
+/// The partitions whose nodes all have memory for `bytes` more, or also hold `source`, so that their usage does not
+/// grow. Without this exemption, a full node would block the migration that relieves it.
 async fn targets_with_memory(
     placement: &KeyPlacement,
     state: &MetadataState,

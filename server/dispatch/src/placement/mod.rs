@@ -51,9 +51,9 @@ const STABLE_PERIODS: u32 = 4;
 pub struct KeyPlacement {
     router: Arc<Router>,
     resolver: Arc<Resolver>,
-    /// Boot time until which keys are not merged just to store keyspace notifications.
+    /// Boot time until which storing keyspace notifications does not cause a change to single-partition mode.
     notifications_suspended_until_ns: AtomicU64,
-    /// Whether a task waits for the moment at which keys can be merged.
+    /// Whether a background task is waiting to change to single-partition mode.
     is_merge_deferred: AtomicBool,
     /// Whether the learner has had the time to find the rules that sharded mode needs.
     has_learned: AtomicBool,
@@ -76,15 +76,15 @@ impl KeyPlacement {
         }
     }
 
-    /// Keeps keys from migrating until the result is dropped, by a barrier in the first partition alone.
+    /// Keeps keys from migrating until the result is dropped, by a transaction barrier in only the first partition.
     pub async fn suspend_migration(&self) -> Option<impl Send + Sync + use<'_>> {
         let intent = Intent { commit_partition: PartitionId(0), waits: true, mode: LockMode::Barrier, writes: false };
         let mut attempt = Attempt::begin(&self.resolver, intent);
         attempt.lock_partitions(&[PartitionId(0)], None).await.ok().map(|()| attempt)
     }
 
-    /// Ends a suspension as soon as a partition has no leader: its holder waits for that one, and with it every
-    /// transaction in the first partition.
+    /// Ends a suspension of migration as soon as any partition has no leader. Otherwise its holder would wait for that
+    /// partition, and block every transaction in the first partition. Never returns.
     pub async fn lift_if_held_up(&self, suspension: &mut Option<impl Send>) -> Infallible {
         if suspension.is_some() {
             let partitions = self.router.routes.sharded_map().partitions().into_iter();
@@ -95,7 +95,7 @@ impl KeyPlacement {
         std::future::pending().await
     }
 
-    /// The background tasks that learn rules, balance load, plan layouts, migrate keys and complete merges.
+    /// The background tasks that learn rules, balance load, plan layouts, migrate keys and complete changes of mode.
     pub fn tasks(self: &Arc<Self>) -> [BoxFuture<'static, ()>; 5] {
         let this = || Arc::downgrade(self);
         [
@@ -250,8 +250,8 @@ impl KeyPlacement {
         }
     }
 
-    /// Gives a partition the saved keys that have migrated to it since its `own` map. It refuses commands on them until
-    /// its repair. Returns whether that may follow.
+    /// Restores, from their sources' checkpoints, the keys that have migrated to a partition since its `own` map. The
+    /// partition refuses commands on them until its map is repaired. Returns whether that repair may proceed.
     async fn restore_moved_keys(&self, own: Option<Arc<KeyMap>>, later: &Ownership, waited: Duration) -> bool {
         let Some((disks, state)) = self.router.routes.disks().zip(self.router.routes.metadata().map(|it| it.state()))
         else {
@@ -299,7 +299,7 @@ impl KeyPlacement {
     }
 
     async fn plan_layout(&self, state: &MetadataState) {
-        // A split needs all replicas, and a new partition must not begin on a node that has just failed.
+        // A change to sharded mode needs all replicas, and a new partition must not start on a node that just failed.
         let (is_complete, is_to_merge) = (self.reaches_all_hosts(state), self.wants_one_partition(state));
         if state.keys.is_bound() && !is_to_merge {
             if is_complete

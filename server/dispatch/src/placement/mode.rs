@@ -1,5 +1,5 @@
-//! Merges the keys of all partitions into the first, where no command needs a distributed transaction, and
-//! splits them again.
+//! Changes between sharded mode and single-partition mode, in which the first partition has all keys and no command
+//! needs a distributed transaction.
 
 use super::KeyPlacement;
 use crate::clock::ClockReading;
@@ -16,21 +16,21 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How long a merge waits for all partitions to be co-located.
+/// How long a change of mode waits for all partitions to be co-located.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
 const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
-/// Minimum time between a merge and a split of replicated partitions. Replicas that could not follow are replaced
+/// Minimum time between two changes of mode with replicated partitions. Replicas that could not follow are replaced
 /// meanwhile; if keys moved again sooner, a partition could lose the majority of its replicas.
 const REST_NS: u64 = 1_000_000_000;
 
 /// Poll interval while partitions are being co-located.
 const COLOCATION_PERIOD: Duration = Duration::from_millis(500);
 
-/// A merge or split that is still under way after this long counts as abandoned.
+/// A change of mode that is still under way after this long counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
-/// How long keyspace notifications are not stored after a failed merge.
+/// How long keyspace notifications are not stored after a failed change to single-partition mode.
 const EVENTS_RETRY_NS: u64 = 10_000_000_000;
 
 pub(super) enum Progress {
@@ -55,7 +55,7 @@ impl KeyPlacement {
     }
 
     /// [`KeyPlacement::merge_keys`] for a command that can also run as a distributed transaction. If replicas are still
-    /// being copied, or the keys have just moved, it returns false at once, and a task merges the keys later.
+    /// being copied, or the keys have just moved, it returns false at once, and a task changes the mode later.
     pub async fn merge_keys_without_waiting(self: &Arc<Self>) -> bool {
         if self.router.routes.is_single_partition() {
             return self.merge_keys().await;
@@ -85,8 +85,8 @@ impl KeyPlacement {
             || self.router.node.settings().text(setting!("keys")).as_deref() == Some("spread")
     }
 
-    /// Whether a command on several slots merges the keys, rather than run as a distributed transaction. That is
-    /// cheaper, and costs no capacity while every node holds all keys anyway.
+    /// Whether a command on several slots should change to single-partition mode, rather than run as a distributed
+    /// transaction. That is cheaper, and costs no capacity while every node holds all keys anyway.
     pub fn prefers_merge(&self) -> bool {
         let plan = self.router.node.key_plan();
         self.router.routes.is_single_partition()
@@ -95,7 +95,7 @@ impl KeyPlacement {
                 && self.has_initial_layout()
     }
 
-    /// Whether all keys are in the partitions that a merge covers.
+    /// Whether all keys are in the initial layout, which a change to single-partition mode requires.
     fn has_initial_layout(&self) -> bool {
         let map = self.router.routes.sharded_map();
         // After a crash, the partitions may have loaded checkpoints from before they reached the plan.
@@ -121,7 +121,7 @@ impl KeyPlacement {
             && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns
     }
 
-    /// Suspends storing keyspace notifications after a failed merge, so that writes do not need single-partition mode.
+    /// Suspends storing keyspace notifications after a failed change of mode, so that writes can run in sharded mode.
     pub fn suspend_notification_stream(&self, now: ClockReading) {
         if self.stores_notifications(now) {
             self.notifications_suspended_until_ns.store(now.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
@@ -132,7 +132,7 @@ impl KeyPlacement {
         }
     }
 
-    /// Merges the keys of all partitions, or splits them again.
+    /// Changes to single-partition mode if `merged` is set, and otherwise to sharded mode.
     ///
     /// Only concurrent commands wait for this, for a few round trips at most, however much data there is.
     ///
@@ -194,11 +194,11 @@ impl KeyPlacement {
         }
     }
 
-    /// Co-locates all partitions, then merges their keys. Returns once the moves are decided.
+    /// Co-locates all partitions, then changes to single-partition mode. Returns once the moves are decided.
     async fn colocate_and_merge(self: &Arc<Self>) -> Result<(), MergeError> {
         self.router.node.colocate_partitions().await?;
         let this = Arc::clone(self);
-        // If this node stops before that, the next command that needs several slots merges them.
+        // If this node stops first, the next command that needs several slots changes the mode.
         (self.router.env.spawn)(Box::pin(async move {
             while this.router.node.key_plan().colocating && this.merge_or_split_keys(true).await.is_err() {
                 (this.router.env.sleep)(COLOCATION_PERIOD).await;
@@ -208,7 +208,7 @@ impl KeyPlacement {
     }
 
     async fn try_merge_or_split(&self, merged: bool) -> Progress {
-        // A command on all partitions must not see a partial merge.
+        // A command on all partitions must not see a partial change of mode.
         let _alone = self.router.mode_lock.write().await;
         let partitions = self.router.routes.partitions().initial();
         let plan = self.router.node.key_plan();
@@ -268,8 +268,8 @@ impl KeyPlacement {
         self.router.routes.topology().nodes.len() <= self.router.node.settings().number(setting!("replicas")) as usize
     }
 
-    /// Completes merges and splits whose node has stopped, while this node is in charge, until it shuts down. Commands
-    /// do so only if they find a partition between two steps, and not before the first or after the last.
+    /// Completes changes of mode whose initiator has stopped, while this node is in charge, until it shuts down.
+    /// Commands do so only if they find a partition between two steps, not before the first or after the last.
     pub async fn complete_abandoned_merges(this: Weak<Self>) {
         let mut seen = None;
         while let Some(env) = this.upgrade().map(|this| this.router.env) {

@@ -39,7 +39,7 @@ impl Router {
         Submission::Forwarded(self.routes.send(leader, request.traced(trace.as_ref())), trace)
     }
 
-    /// Whether all nodes understand a limit for replies. A level never falls, so it is looked up only until then.
+    /// Whether all nodes support reply limits. The feature level never falls, so a positive answer is cached.
     fn has_reply_limits(&self) -> bool {
         if !self.has_reply_limits.load(Relaxed) && self.node.level() >= FeatureLevel::REPLY_LIMITS {
             self.has_reply_limits.store(true, Relaxed);
@@ -142,7 +142,7 @@ impl LeaderRequest for BatchRequest<'_> {
             None if planted(Bug::ReroutedOvertakes) && batch.count > 1 => {
                 return Ok(ControlFlow::Break(router.deliver_one_by_one(routed, true).await));
             }
-            // The lease is checked against the clock as read here: the reading from before the wait is too old.
+            // Read the clock again: the reading from before the wait is too old to check a leader or read lease.
             None => router.send(routed, search.hint, router.now()),
         };
         while let Submission::Busy = sent {

@@ -62,8 +62,8 @@ impl Router {
         join_all((0..self.routes.partitions().len() as u16).map(ask)).await.iter().all(|map| matches!(map, Some(Ok(_))))
     }
 
-    /// After a partition has refused a batch as misrouted: whether this node knows another way for it. If not, the
-    /// partition has lost data and awaits its repair.
+    /// After a partition has refused a batch as misrouted: whether the latest key map puts its keys elsewhere. If not,
+    /// the partition has lost data and awaits its repair.
     pub async fn has_migrated(&self, partition: PartitionId, batch: &[u8]) -> bool {
         let is_elsewhere = |map| claims::is_misrouted(Some(&Ownership { partition, map }), batch);
         is_elsewhere(self.routes.sharded_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
@@ -80,7 +80,7 @@ impl Router {
         }
     }
 
-    /// Completes a merge or split that another task or node started and may have abandoned.
+    /// Completes a change of mode that another task or node started and may have abandoned.
     pub(crate) fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let _alone = self.mode_lock.write().await;
@@ -127,8 +127,8 @@ impl Router {
         map_epoch.is_first() || self.order(first, map_epoch).await && self.order(others, map_epoch).await
     }
 
-    /// Reports completion to the metadata group without waiting, since the partitions have reached the epoch either
-    /// way.
+    /// Reports completion to the metadata group without waiting, since the partitions have reached the partition map
+    /// epoch either way.
     pub(crate) fn report_epoch_reached(&self, map_epoch: PartitionMapEpoch) {
         (self.env.spawn)(self.node.request_key_plan(KeyOrder::EpochReached(map_epoch)).map(drop).boxed());
     }

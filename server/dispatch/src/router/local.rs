@@ -32,7 +32,7 @@ struct BatchWork<'a> {
 }
 
 impl BatchWork<'_> {
-    /// Whether locks, or those who wait for them, keep it from running `is_local`ly or from being proposed.
+    /// Whether held or queued locks keep the batch from running locally (`is_local`), or from being proposed.
     #[inline]
     fn is_blocked(&self, state: &PartitionState, is_local: bool) -> bool {
         let check = LockCheck { is_local, waits: !self.batch.never_waits, has_turn: self.batch.has_turn };
@@ -83,7 +83,7 @@ impl LocalWork for BatchWork<'_> {
 }
 
 impl EncodedBatch {
-    /// Another node may send a limit with any commands, but only reads can be cut.
+    /// The reply limit, if the batch only reads. Another node may send a limit with any batch, but only reads are cut.
     #[inline]
     pub(super) fn limit_of_reads(&self) -> Option<NonZeroU32> {
         if self.writes || self.scripts { None } else { self.reply_bytes_max }

@@ -153,7 +153,7 @@ impl Router {
         self.routes.metadata().is_some_and(|metadata| metadata.state().tolerates_loss())
     }
 
-    /// Merges the replies to the fragments.
+    /// Combines the replies to the fragments.
     ///
     /// If some fragments failed, a read is answered with the first failure, and so is a write that certainly did
     /// nothing anywhere. A write that may have been applied in part must not look as if it had not been: its error

@@ -14,8 +14,8 @@ use std::time::Duration;
 /// How long a command looks for a leader.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a command looks for a leader right after another one failed to find it: an application must not hang on a
-/// leader that has a majority, and still refuses.
+/// The shorter timeout right after another search has failed, so that an application does not hang on a leader that has
+/// a majority but keeps refusing.
 const TIMEOUT_AFTER_FAILED_SEARCH: Duration = Duration::from_millis(100);
 
 /// How long a command waits for the locks of distributed transactions.
@@ -44,11 +44,11 @@ pub(crate) struct LeaderSearch {
     pub partition: Arc<Partition>,
     /// The node that the last refusal has named.
     pub hint: Option<NodeNo>,
-    /// Whether it gives up after the fewest retries, which says nothing about the partition.
+    /// Whether to give up after the minimum number of retries, without recording a failed search for the partition.
     pub is_brief: bool,
-    /// Whether a follower might have served it.
+    /// Whether the request only reads, so that a follower may serve it.
     pub is_read: bool,
-    /// Whether it needs the partition's keys, and so completes a change of mode that holds them up.
+    /// Whether the request needs the partition's keys, and so completes a pending change of mode.
     pub is_keyed: bool,
     /// In boot time.
     begun_ns: u64,
@@ -60,9 +60,9 @@ pub(crate) struct LeaderSearch {
 #[derive(Debug, PartialEq, Eq)]
 enum NextStep {
     Fail(Failure),
-    /// Send it again at once, to this node if one is named.
+    /// Resend the request at once, to the given node if there is one.
     Resend(Option<NodeNo>),
-    /// The same after a pause.
+    /// Resend the request after a pause.
     Pause(Option<NodeNo>),
 }
 
@@ -75,7 +75,7 @@ struct Circumstances {
 
 fn next_step(refusal: Refusal, given: Circumstances) -> NextStep {
     match refusal {
-        // It has waited in the lock queue.
+        // No pause is needed: the request has already waited in the lock queue.
         Refusal::Locked if given.may_wait_for_locks => NextStep::Resend(None),
         // A follower in this node's zone may have refused it.
         Refusal::NotLeader(leader @ Some(_)) if given.is_first_read => NextStep::Resend(leader),

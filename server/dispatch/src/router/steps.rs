@@ -18,7 +18,7 @@ use std::sync::Arc;
 const TRIES_MAX: usize = 3;
 
 impl Router {
-    /// Addresses steps of a transaction to a partition. A merge refuses them instead of rerouting them.
+    /// Addresses steps of a transaction to a partition. After a change of mode they are refused, not rerouted.
     pub fn step(&self, id: PartitionId, bytes: BytesMut, client: ClientId) -> RoutedBatch {
         let partition = Arc::clone(self.partition(id));
         let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A confirmation costs an entry in the metadata log, so it serves all searches that begin within this time.
+/// How long a confirmation that the catalog is current is reused, since each costs an entry in the metadata log.
 const CONFIRMATION_NS: u64 = 500_000_000;
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const UNCONFIRMED: CommandError =
@@ -49,7 +49,7 @@ impl CatalogClient {
         latest.has_succeeded
     }
 
-    /// Has all replicas index these TEXT fields as data, so that a failover needs no time or memory for that.
+    /// Proposes permanent indexes of these TEXT fields on all replicas, so that a failover need not build them.
     pub fn propose_fields(&self, router: &Router, fields: &BTreeSet<(u64, FieldNo)>) {
         let catalog = router.node.search_catalog();
         self.proposed.lock().retain(|(id, field)| catalog.by_id(*id).is_some() && !catalog.indexes_words(*id, *field));

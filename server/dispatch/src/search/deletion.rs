@@ -15,7 +15,7 @@ use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
 use larder_keyspace::key_map::KeyMap;
 use std::sync::Arc;
 
-/// How often a pass is begun, and a leader is asked whose catalog is behind.
+/// Maximum passes over the keys, and maximum requests to a leader whose catalog is behind.
 const TRIES_MAX: usize = 250;
 const HELD_UP: CommandError =
     CommandError::text("TRYAGAIN keys are migrating, or writes are paused; the index and some of its documents remain");

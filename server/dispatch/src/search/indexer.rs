@@ -19,22 +19,22 @@ use std::time::Duration;
 const EVICTION_PAUSE: Duration = Duration::from_millis(1);
 /// A TEXT field counts as used for this long after a query.
 const USE_MS: u64 = 3_600_000;
-/// After this many queries without such a pause, a field may become data. No person sends as many by hand.
+/// Queries after which a TEXT field that stays in use may get a permanent index. Manual queries stay below this.
 const REGULAR_QUERIES: u64 = 100;
 
 pub(super) struct Indexer {
     router: Arc<Router>,
     pub pacer: Pacer,
-    /// The indexes for which the log has said that a field is scanned.
+    /// The indexes for which the warning about a scanned TEXT field has been logged.
     warned: Mutex<BTreeSet<u64>>,
 }
 
 /// The most working memory that the indexes of TEXT fields may take.
 struct Room {
-    /// While some are unused.
+    /// The limit while the indexes of unused fields are kept.
     unused: usize,
     used: usize,
-    /// What a permanent field may displace.
+    /// The total size up to which an index's permanent TEXT indexes may evict keys.
     displaced: usize,
 }
 
@@ -53,7 +53,7 @@ impl Indexer {
         searches.uses.lock().retain(|(id, _), it| now.abs_diff(it.last) < USE_MS && catalog.by_id(*id).is_some());
         let used = searches.uses.lock().keys().copied().collect();
         let slices = self.each_replica(|keyspace| {
-            // With an older catalog, it would drop an index that a search has begun meanwhile.
+            // Reload the catalog: with an older one, maintenance would drop a shard that a search has just created.
             let (catalog, memory) = (&node.search_catalog(), &searches.memory);
             let (unused_bytes_max, used_bytes_max) = (room.unused, room.used);
             let policy = Policy { catalog, full: &full, used: &used, memory, unused_bytes_max, used_bytes_max, now };
@@ -90,8 +90,8 @@ impl Indexer {
         (full, is_evicting)
     }
 
-    /// Reports the working memory of searches, and divides their allowance. Half a share is for scans and cursors, and
-    /// unused fields leave as much of the free memory alone, so that they are gone before the cache is full.
+    /// Reports the working memory of searches, and divides their allowance. Half of `working.share` is reserved for
+    /// scans and cursors. Unused fields leave as much memory free, so they are dropped before keys are evicted.
     fn room(&self) -> Room {
         let memory = &self.router.node.clients().searches.memory;
         let working = self.router.memory.count_searches(memory.words() + memory.readers());
@@ -141,7 +141,7 @@ impl Indexer {
         }
     }
 
-    /// The TEXT fields that should become data on all replicas: they are in regular use, complete here, and fit.
+    /// The TEXT fields that should get permanent indexes: they are queried regularly, fully indexed here, and fit.
     pub async fn regular_fields(&self, catalog: &Catalog) -> BTreeSet<(u64, FieldNo)> {
         let Router { node, memory, env, .. } = &*self.router;
         let mut candidates = node.clients().searches.uses.lock().clone();

@@ -1,5 +1,5 @@
-//! Runs a step on this node's replica: prepares it, has its handler begin it at one instant, and reads its rows. The
-//! lock is held for a slice at a time.
+//! Runs a search step on this node's replica: prepares it, lets its handler find the matches at one instant, and reads
+//! their rows. The lock is held for one slice at a time.
 
 use super::Searches;
 use crate::batch::EncodedBatch;
@@ -57,7 +57,7 @@ impl<'a> LocalStep<'a> {
         Ok(Self { searches, partition, step, loan, repetitions: 0, is_cheap: false })
     }
 
-    /// Does what the handler would otherwise do under one hold of the lock.
+    /// Does in slices the work that the handler would otherwise do without releasing the lock.
     pub async fn prepare(&mut self) -> Result<(), CommandError> {
         let (env, pacer) = (&self.searches.router.env, &self.searches.indexer.pacer);
         loop {
@@ -116,7 +116,7 @@ impl<'a> LocalStep<'a> {
         Hold { keyspace: &mut state.keyspace, now, budget, only: None }
     }
 
-    /// Simulated time stands still during work, so no write would ever come between two slices.
+    /// Sleeps in simulations only. Simulated time stands still during work, so no write would fall between two slices.
     async fn let_time_pass(&self) {
         let router = &self.searches.router;
         if router.node.clients().searches.slice_cost.get().is_some() {

@@ -127,7 +127,7 @@ impl Searches {
                 self.cursors.admit(None)?;
             }
             let search = Search::new(Arc::clone(&step.request), id, self.bytes_max());
-            // Otherwise the name no longer means this index.
+            // On `None`, the index was dropped or its alias has moved, so resolve the name again.
             let Some((Finished { used, cursor }, reply)) = self.complete(session, &step, search).await? else {
                 continue;
             };
@@ -225,7 +225,7 @@ impl Searches {
             let mut steps: Vec<_> = by_partition(&map, keys).into_iter().map(touch).collect();
             steps.iter_mut().for_each(|step| step.batch.is_brief = true);
             let all = async move { drop(join_all(steps.iter().map(|it| router.deliver(it, router.now()))).await) };
-            // The reply does not wait for the last of them, which saves most searches a round trip.
+            // The reply does not wait for the final, partial chunk, which saves most searches a round trip.
             match keys.len() {
                 TOUCHED_KEYS_MAX => self.indexer.pacer.run(&self.router.env, all.boxed()).await,
                 _ => self.router.detach(all.boxed()),
@@ -259,7 +259,7 @@ impl Searches {
         let (mut bytes, scope) = (BytesMut::new(), scope_of(map));
         encode_words(&mut bytes, spec, CommandOptions { database, scope, ..Default::default() }, words.iter().copied());
         let mut step = self.router.step(id, bytes, ClientId::NONE);
-        // It completes a change of mode that holds it up.
+        // A keyed step completes a pending change of mode.
         step.batch.keyed = true;
         step
     }

@@ -10,9 +10,10 @@ use tokio::sync::Mutex;
 
 /// After this much work, the core polls its sockets.
 const YIELD_AFTER_NS: u64 = 100_000;
-/// A write passes through about this many turns of the event loop, and would wait for a slice in each.
+/// Maximum yields between two slices. A write takes about this many turns of the event loop, and would otherwise wait
+/// for a slice in each.
 const YIELDS_MAX: u32 = 8;
-/// What a slice counts for at least, since simulated time stands still during work.
+/// The minimum time charged for a slice, since simulated time stands still during work.
 const SLICE_NS_MIN: u64 = 1000;
 
 /// For each core, the nanoseconds of work since it last yielded.
@@ -20,7 +21,7 @@ const SLICE_NS_MIN: u64 = 1000;
 pub(super) struct Pacer(PerCore<Mutex<u64>>);
 
 impl Pacer {
-    /// Runs a slice in its turn. One that has to wait gives the turn up.
+    /// Runs a slice when it gets the core's turn. A slice that has to wait releases the turn.
     pub async fn run<T>(&self, env: &Env, slice: impl Future<Output = T>) -> T {
         let mut spent_ns = self.0.here().lock().await;
         if *spent_ns >= YIELD_AFTER_NS {

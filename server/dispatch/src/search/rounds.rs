@@ -21,7 +21,7 @@ use larder_search::results::Search;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The wait for answers lasts this fraction longer than TIMEOUT. With the default, a partition without a leader thus
+/// Answers are awaited for TIMEOUT plus TIMEOUT divided by this. With the default, a partition without a leader thus
 /// gives CLUSTERDOWN, as for any read.
 const GRACE_DIVISOR: u32 = 16;
 /// A longer wait counts as endless, and sets no timer.
@@ -156,8 +156,8 @@ impl Searches {
         self.absorb(round, Some(local.complete(answer).await?)).await
     }
 
-    /// Begins the task of a local partition, unless anything stands in the way. Encoding and delivering a step would
-    /// cost more than a selective search itself.
+    /// Starts a local partition's task without encoding and delivering a step, which would cost more than a selective
+    /// search itself. `None` if the partition is busy, has locks or another key map, or cannot answer locally.
     fn begin_directly(
         &self,
         step: &Step<'_>,

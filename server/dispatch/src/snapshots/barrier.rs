@@ -1,4 +1,4 @@
-//! The transaction barrier, behind which all nodes open the replicas for a checkpoint.
+//! The checkpoint barrier, under which all nodes open their replicas for a checkpoint.
 //!
 //! While one attempt holds the barrier in all partitions, every other transaction is applied everywhere or nowhere.
 //! Commands within one partition do not wait for it.
@@ -14,7 +14,7 @@ use larder_keyspace::transactions::LockMode;
 use std::collections::BTreeMap;
 
 impl Snapshots {
-    /// Calls `open` while the barrier holds. Returns false if it could not be set, or was lifted early.
+    /// Calls `open` under the checkpoint barrier. Returns false if that could not be set, or was lifted early.
     pub async fn with_barrier(&self, open: OpenAll) -> bool {
         let attempt = match self.set_barrier(false).await {
             Err(AbortReason::Conflict(_)) => self.set_barrier(true).await,

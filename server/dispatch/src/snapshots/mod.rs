@@ -1,7 +1,7 @@
 //! LARDER SNAPSHOT: a point-in-time snapshot of the whole cluster, for backups.
 //!
 //! ```text
-//! OPEN              ask each leader whether it is ready, lock all partitions, open an export at each leader, unlock
+//! OPEN              ask each leader whether it is ready, lock all partitions, open their backup readers, unlock
 //!                   --> the time, and a handle for each partition; null while a snapshot reader is busy
 //! READ handle part  --> that snapshot part, and whether more follow
 //! CLOSE handle
@@ -36,11 +36,11 @@ use std::time::Duration;
 /// How often, and at which interval, a leader checks whether its speculative effects are committed.
 const POLLS_MAX: u32 = 200;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
-/// A request for this part closes an export.
+/// A request for this snapshot part closes the backup reader.
 const NO_PART: u64 = u64::MAX;
 const UNAVAILABLE: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica);
 
-/// Names the export of one partition.
+/// Identifies the backup reader of one partition.
 #[derive(Clone, Copy)]
 struct Handle {
     partition: PartitionId,
@@ -132,7 +132,7 @@ impl Snapshots {
             if is_merged {
                 return self.ask_exports(&handles, SnapshotStep::OpenMerged).await;
             }
-            // No client waits for an attempt that is bound to fail.
+            // Probe before locking, so that no client is blocked by an attempt that is bound to fail.
             let all: Vec<_> = handles.iter().map(|handle| handle.partition).collect();
             self.router.until_free(&all, None).await.map_err(AbortReason::Failed)?;
             self.ask_exports(&handles, SnapshotStep::Probe).await?;

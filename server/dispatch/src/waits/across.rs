@@ -100,7 +100,7 @@ impl Waits {
         }
     }
 
-    /// `None`, with nothing done, if one partition has all its keys for good.
+    /// Waits on keys of several partitions. `None`, with nothing done, if one partition now has all the keys.
     async fn wait_across(&self, wait: &mut Wait) -> Result<Option<WaitResult>, Failure> {
         while let Err(failure) = self.resolve_each_argument(wait).await {
             match failure {
@@ -114,20 +114,21 @@ impl Waits {
         let stand_in = command.stand_in();
         let (keys, has_one_key) =
             (stand_in.keys(), key_positions(command.spec.keys, command.words.get(0)).count() == 1);
-        // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
+        // Stream reads skip the probe: XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap
+        // as the probe.
         let probes = Shape::of(command.spec) != Shape::Streams;
         while !self.router.routes.is_single_partition() {
             let (map, mut partitions) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
             (0..keys.len())
                 .for_each(|number| partitions.entry(map.partition_of(keys.key(number))).or_default().push(number));
-            // Its key has only migrated. In its partition's own queue it gets the elements in order.
+            // The single key has merely migrated. Wait in its new partition's queue, which serves clients in order.
             if has_one_key && map.migrations.is_empty() {
                 // This node's map may be about to change again.
                 (self.router.env.sleep)(Duration::from_millis(1)).await;
                 return Ok(None);
             }
             let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
-            // The queues also wait for locks, and keep the timeout.
+            // If the keys are locked, go on to the queues, which wait for locks too and honour the timeout.
             let ready = ready.or_else(|failure| if failure == Failure::Locked { Ok(None) } else { Err(failure) })?;
             if let Some(last) = ready {
                 match self.attempt(&command, last, wait).await {
@@ -192,7 +193,7 @@ impl Waits {
                 Ok(replies.filter(|(_, reply)| !is_null(reply)).map(|(number, _)| *number).min())
             }
             Err(AbortReason::Failed(failure)) => Err(failure),
-            // The transaction decides.
+            // The probe is inconclusive, so attempt the transaction with all keys.
             Ok(None) | Err(_) => Ok(Some(keys.len() - 1)),
         }
     }

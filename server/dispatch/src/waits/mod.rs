@@ -104,7 +104,7 @@ impl LeaderRequest for WaitRequest<'_> {
             if !is_locked && now_ns.saturating_sub(begun_ns) >= WAITED_NS {
                 search.restart(now_ns);
             }
-            // Waiting for a lock is waiting, too.
+            // Time spent waiting for a lock counts as blocking, so retry until just after the command's timeout.
             if !is_locked || wait.deadline_ns.is_some_and(|ns| now_ns >= ns.saturating_add(WAITED_NS)) {
                 return Ok(ControlFlow::Continue(refusal));
             }

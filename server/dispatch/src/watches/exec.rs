@@ -56,7 +56,7 @@ impl ExecRequest<'_> {
         let (router, batch, session) = (&self.watches.router, &self.routed.batch, self.watch.session);
         let Some(node) = self.there else {
             let Some(watched) = self.here else { return SubBatchOutcome::Dirty };
-            // The lease is checked against the clock as read at the beginning of the batch, or after the pause.
+            // Leader and read leases are checked against the clock as read at the batch's start, or after the pause.
             let now = if self.tries == 1 { self.now } else { router.now() };
             return match router.run_in_turn(partition, batch, Some(watched), now).await {
                 SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {

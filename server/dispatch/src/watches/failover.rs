@@ -1,4 +1,4 @@
-//! EXEC under WATCH after the watched keys got a new leader, or were merged.
+//! EXEC under WATCH after the watched keys got a new leader, or after a change to single-partition mode.
 //!
 //! The replica on which a client watches keys sees every change also as a follower, since it applies the same entries.
 //! On EXEC, it asks the new leader to watch the keys too, and catches up to the leader's applied index at that moment.

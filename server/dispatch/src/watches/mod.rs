@@ -66,7 +66,7 @@ impl Watches {
         Self { router: Arc::clone(router), remote: Mutex::default(), next_session: AtomicU64::new(0) }
     }
 
-    /// A number for a connection's watch in a further partition, which no connection has as its id.
+    /// A session number for a connection's watch in an additional partition. It never equals a connection id.
     pub fn next_session(&self) -> u64 {
         1 << 62 | self.next_session.fetch_add(1, Ordering::Relaxed)
     }
@@ -145,7 +145,7 @@ impl Watches {
         matches!(self.router.routes.forward(node, request).await, SubBatchOutcome::Applied(_))
     }
 
-    /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
+    /// Watches a command's keys on the local replica, which must lead. `watched` is what the connection watches
     /// already. With `even_if_expired`, expired and locked keys are watched, too.
     pub(crate) fn watch_here(
         &self,
@@ -204,8 +204,8 @@ impl Watches {
         if is_unlocked { pauses + 1 } else { EXPIRY_PAUSES_MAX }
     }
 
-    /// Watches `keys` on the local replica although it does not lead. It may notice a change from just before, but
-    /// misses none from now on.
+    /// Watches a command's keys on the local replica although it does not lead. The watch may report a change from just
+    /// before, but misses none from now on.
     pub(crate) fn watch_on_follower(
         &self,
         WatchCommand { partition, options, args }: WatchCommand<'_>,

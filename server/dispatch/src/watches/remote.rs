@@ -95,7 +95,7 @@ impl Watches {
         // answers nil.
         let Some(watch) = self.remote.lock().remove(&who) else { return SubBatchOutcome::Dirty };
         let mut outcome = SubBatchOutcome::Refused(Refusal::NotLeader(None));
-        // If they differ, one of the two nodes has not learned of a merge or split yet.
+        // If the partitions differ, one of the two nodes has not learned of a change of mode yet.
         if Arc::ptr_eq(self.router.home(&watch.partition), partition) {
             outcome = self.router.admit_and_run(partition, batch, Some(&watch.watched), now).await;
             if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {

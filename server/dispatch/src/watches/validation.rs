@@ -14,7 +14,7 @@ use std::time::Duration;
 /// How often, and at which interval, a follower checks whether it has caught up with a lock.
 const POLLS_MAX: u32 = 500;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
-/// A node that no longer leads has probably failed. If not, it learns of the lock with the next heartbeat.
+/// Timeout for asking a former leader, which has probably failed. A live one learns of the lock within a heartbeat.
 const DEPOSED_TIMEOUT: Duration = Duration::from_millis(150);
 
 impl Watches {

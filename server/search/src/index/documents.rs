@@ -16,9 +16,9 @@ struct Entry {
 
 pub struct Documents {
     entries: Paged<Entry>,
-    /// By the mixed hash: a build adds keys in the order of their hashes.
+    /// Document numbers by key hash. The hash is mixed again, because a build adds keys in hash order.
     numbers: HashTable<DocumentNo>,
-    /// For each page of entries, a time before which none of them is due.
+    /// For each page of entries, a lower bound on their deadlines.
     first_deadlines: Vec<UnixMs>,
     key_bytes: usize,
 }

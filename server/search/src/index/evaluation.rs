@@ -18,13 +18,13 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 use std::ops::RangeBounds;
 
-/// The same as that of the GEO commands.
+/// The Earth's radius, as the GEO commands define it.
 const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 /// The costs of testing a document's numbers, and its points.
 const NUMBER_COST: u64 = 6;
 const POINT_COST: u64 = 50;
 
-/// A query and a shard, under one hold of the lock.
+/// A query and the shard that it runs on, valid while the partition's lock is held.
 #[derive(Clone, Copy)]
 pub struct Scope<'a> {
     pub shard: &'a Shard,
@@ -35,24 +35,24 @@ pub struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// The terms of a TAG field, or of a TEXT field in one of these texts.
+    /// The inverted index of a TAG field, or the one that `pins` selects for a TEXT field.
     pub fn terms(self, pins: &[Pin], field: FieldNo) -> &'a Terms {
         let text = || self.shard.words.texts.iter().find(|text| text.field == field && text.is_among(pins));
         self.shard.fields[field].terms().or_else(|| Some(&text()?.terms)).expect("the query's fields are indexed")
     }
 }
 
-/// Its results are of no use if the meter has refused anything: see [`Meter::attempt`].
+/// One evaluation of a filter. Its results are invalid if the meter has refused any work: see [`Meter::attempt`].
 pub struct Evaluation<'a> {
     pub scope: Scope<'a>,
     memo: &'a Memo,
-    /// The distances and scores that it has computed.
+    /// The distances and scores computed so far.
     pub figures: Vec<((DocumentNo, usize), f64)>,
     /// If set, vector clauses match all their candidates, and only list them here.
     pub candidates: Option<Vec<(usize, RoaringBitmap)>>,
 }
 
-/// The terms that some patterns stand for in a field.
+/// The terms of a field that match a set of patterns.
 #[derive(Default)]
 pub struct TermSet<'a> {
     /// Sorted.
@@ -75,7 +75,7 @@ impl TermSet<'_> {
         }
     }
 
-    /// The parts of a list that follow these terms.
+    /// For each occurrence of one of these terms in `list`, the rest of the list after it.
     pub fn tails<'a>(&self, mut list: &'a [TermNo]) -> impl Iterator<Item = &'a [TermNo]> {
         std::iter::from_fn(move || {
             list = &list[self.first_in(list)? + 1..];
@@ -128,7 +128,7 @@ impl<'a> Evaluation<'a> {
         self.scope.terms(&self.memo.pins, field)
     }
 
-    /// The terms of a field that any of the patterns stands for.
+    /// The terms of a field that match any of the patterns.
     pub fn expand(&self, field: FieldNo, patterns: &[Pattern]) -> TermSet<'a> {
         let (meter, mut set) = (self.scope.meter, TermSet::default());
         for pattern in patterns.iter().take_while(|_| meter.may_go_on()) {
@@ -176,7 +176,7 @@ impl<'a> Evaluation<'a> {
             Filter::And(all) => in_stages(all).into_iter().fold(among.clone(), |left, one| self.matching(one, &left)),
             Filter::Or(all) => all.iter().fold(RoaringBitmap::new(), |found, one| found | self.matching(one, among)),
             Filter::Not(one) => among - self.matching(one, among),
-            // It yields distances.
+            // An optional vector clause filters nothing, but must still compute its distances.
             Filter::Optional(one) if stage(one) == stage(&Filter::VectorRange(0)) => among | self.matching(one, among),
             Filter::Optional(_) => among.clone(),
             Filter::Weighted(_, one) => self.matching(one, among),
@@ -222,7 +222,7 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// The documents that a vector clause selects among these. KNN yields all ties of its last.
+    /// The documents in `among` that a vector clause selects. KNN includes all ties with the k-th nearest.
     pub fn by_distance(&mut self, clause: usize, among: &RoaringBitmap, distance_max: f64) -> RoaringBitmap {
         if let Some(candidates) = &mut self.candidates {
             candidates.push((clause, among.clone()));
@@ -242,7 +242,7 @@ struct StoredVectors<'a> {
     scope: Scope<'a>,
     field: FieldNo,
     probe: &'a Probe,
-    /// For a compressed document.
+    /// Scratch space for decompressing a document.
     buffer: Vec<u8>,
 }
 
@@ -261,7 +261,7 @@ impl Originals for StoredVectors<'_> {
 
     fn distance(&mut self, no: DocumentNo) -> Option<f64> {
         let Self { scope: Scope { shard, items, now, meter, .. }, field, probe, buffer } = self;
-        // The nearest are found among all candidates together, so no smaller attempt could follow.
+        // KNN ranks all candidates at once and cannot be retried in smaller chunks, so it ignores the allowance.
         match probe.goal() {
             Goal::Within(_) => _ = meter.afford(shard.original_cost()),
             Goal::Nearest { .. } => meter.spend(shard.original_cost()),

@@ -21,9 +21,9 @@ pub enum Column {
 
 pub struct FieldIndex {
     pub column: Column,
-    /// Only with INDEXMISSING.
+    /// The documents that lack this field. Empty without INDEXMISSING.
     pub missing: RoaringBitmap,
-    /// Whether a document has had several vectors. No scan can rule those out.
+    /// Whether any document has ever had several vectors in this field. A scan cannot prune such documents.
     pub has_vector_lists: bool,
 }
 

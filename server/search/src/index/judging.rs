@@ -1,5 +1,5 @@
-//! Brings the memo of a search up to date with a shard. Each function stops when the meter is spent, and a later call
-//! goes on from there.
+//! Evaluates a query on a shard incrementally, and records the results in the search's memo. Each function stops when
+//! the meter's budget is spent; a later call resumes.
 
 use super::evaluation::{Evaluation, Scope};
 use super::memo::{Expansion, Memo};
@@ -14,22 +14,22 @@ use larder_base::clock::UnixMs;
 use larder_keyspace::derived::View;
 use roaring::RoaringBitmap;
 
-/// A scan of up to this size goes on even if other searches have taken the memory.
+/// A text scan of up to this size continues even if working memory is exhausted.
 const SMALL_SCAN_BYTES: usize = 64 << 10;
-/// A larger one waits this long for the scans of earlier searches to be dropped.
+/// How long a larger text scan waits for other searches to free memory before it fails.
 const MEMORY_WAIT_MS: u64 = 500;
-/// A chunk that is too expensive is divided by this.
+/// Factor by which a chunk of documents shrinks after it has exceeded the budget.
 const CHUNK_DIVISOR: u64 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Texts {
     Ready,
     Unfinished,
-    /// The search must wait for memory, or [for another](super::words::Words::choose).
+    /// The search must wait for memory, or for [another search's scan](super::words::Words::choose).
     Awaited,
 }
 
-/// Has the shard index or scan the TEXT fields of a query, and count the lengths if the query `scores`.
+/// Indexes or scans the query's TEXT fields in the shard. With `scores`, also counts the document lengths.
 pub fn provide_texts(
     shard: &mut Shard,
     memo: &mut Memo,
@@ -61,7 +61,7 @@ pub fn provide_texts(
         if meter.is_spent() {
             return meter.check_time().map(|()| Texts::Unfinished);
         }
-        // The last eighth is left to cursors, so that a scan does not end them.
+        // An eighth of the readers' memory is reserved for cursors, so that a text scan does not evict their snapshots.
         let memory = shard.charge.memory();
         let is_large = |text: &&Text| !text.is_whole() && is_selected(text) && text.bytes() > SMALL_SCAN_BYTES;
         let large = shard.words.texts.iter().find(is_large).filter(|_| !memory.fits_readers(memory.readers_max() / 8));
@@ -83,7 +83,7 @@ pub fn provide_texts(
     }
 }
 
-/// Finds the terms of the query's broad patterns. Returns whether it has all.
+/// Expands the query's broad patterns into terms. Returns whether all expansions are complete.
 pub fn expand(scope: Scope<'_>, memo: &mut Memo) -> bool {
     if memo.expansions.is_empty() {
         memo.expansions
@@ -112,8 +112,8 @@ pub fn attempt<T>(
     }))
 }
 
-/// Goes on with a pass over the visible documents that are not judged, in chunks that cost about a slice. Returns
-/// whether the pass has ended. With `statistics`, it scores the matches.
+/// Continues evaluating the filter on the visible documents that the memo has not judged, in chunks of about one slice.
+/// Returns whether the pass is complete. With `statistics`, also scores the matches.
 pub fn judge(
     scope: Scope<'_>,
     memo: &mut Memo,
@@ -121,7 +121,7 @@ pub fn judge(
     statistics: Option<&Statistics>,
 ) -> Result<bool> {
     let (meter, mut unjudged) = (scope.meter, visible - &memo.judged);
-    // Only the nearest need a score.
+    // With KNN, only the nearest documents are scored, once they are known.
     let statistics = statistics.filter(|_| scope.query.nearest.is_none());
     loop {
         unjudged.remove_range(..memo.next);

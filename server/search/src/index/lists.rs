@@ -1,4 +1,4 @@
-//! Values by document number, in memory that follows the number of documents up and down.
+//! Per-document storage, indexed by document number. Its memory grows and shrinks with the number of documents.
 
 use crate::DocumentNo;
 use hashbrown::HashTable;
@@ -7,7 +7,7 @@ use roaring::RoaringBitmap;
 use std::ops::{Index, IndexMut};
 
 pub const PAGE: usize = 256;
-/// The rounding of a list's allocation.
+/// Estimated allocator overhead of a heap-allocated list.
 const SPILLED_BYTES: usize = 12;
 
 /// An array that grows without being copied.
@@ -61,7 +61,7 @@ impl<T> IndexMut<DocumentNo> for Paged<T> {
     }
 }
 
-/// A type with a value that no list has.
+/// A list element with a sentinel value, which never occurs in a list.
 pub trait Element: Copy {
     const NONE: Self;
 
@@ -84,7 +84,7 @@ impl<const N: usize> Element for [f64; N] {
     }
 }
 
-/// A list for each document. One of a single element takes no more than that.
+/// A list of values for each document. Single-element lists are stored inline, without an allocation.
 pub struct Lists<T> {
     single: Paged<T>,
     longer: HashTable<(DocumentNo, Box<[T]>)>,

@@ -1,5 +1,6 @@
-//! What a search has found out about a shard in earlier holds of the lock. A change of a document erases what is known
-//! of it, so the last hold has only those documents left, and still gives the result of one instant.
+//! A *memo* caches a search's partial results for one shard while the lock is released. A write to a document
+//! invalidates its entries. The final evaluation, under the lock, thus covers only changed documents, and still gives a
+//! point-in-time result.
 
 use super::meter::Meter;
 use super::terms::{TermNo, Terms, WORD_COST};
@@ -43,9 +44,9 @@ impl Figures {
 
 pub struct Memo {
     owner: Weak<()>,
-    /// The texts that it uses, one for each TEXT field of the query.
+    /// Pins on the text indexes that the search uses, one for each TEXT field of the query.
     pub pins: Vec<Pin>,
-    /// Since when its scan has lacked memory.
+    /// When the search's text scan began to wait for memory.
     pub short_since: Option<UnixMs>,
     /// One for each of the query's broad patterns, in their order.
     pub expansions: Vec<Expansion>,
@@ -55,7 +56,7 @@ pub struct Memo {
     /// The judged documents that match the filter.
     pub matched: RoaringBitmap,
     pub figures: Figures,
-    /// Where the pass over the documents that are not judged continues, and how many it tries at a time.
+    /// The next document of the evaluation pass, and the current chunk size.
     pub next: DocumentNo,
     pub chunk: u32,
 }
@@ -102,7 +103,7 @@ impl Memo {
     }
 }
 
-/// The terms and documents that a [broad](Pattern::is_broad) pattern stands for in a field.
+/// The terms of a field that match a [broad](Pattern::is_broad) pattern, and the documents that contain them.
 pub struct Expansion {
     pub field: FieldNo,
     pub pattern: Pattern,
@@ -110,7 +111,7 @@ pub struct Expansion {
     next: Option<Vec<u8>>,
     pub terms: RoaringBitmap,
     pub documents: RoaringBitmap,
-    /// The documents that have changed since the walk began. Only they can have terms that it has missed.
+    /// The documents changed since the dictionary walk began. Only these can contain terms that the walk has missed.
     stale: RoaringBitmap,
 }
 
@@ -120,7 +121,7 @@ impl Expansion {
         Self { field, pattern, next: Some(Vec::new()), terms, documents, stale }
     }
 
-    /// Goes on through the dictionary. Returns whether it has reached the end.
+    /// Continues the dictionary walk. Returns whether it is complete.
     pub fn walk(&mut self, terms: &Terms, meter: &Meter) -> bool {
         let Some(first) = self.next.take() else { return true };
         for (term, no) in terms.candidates(&self.pattern, &first) {
@@ -137,7 +138,7 @@ impl Expansion {
         true
     }
 
-    /// Tests the stale documents among these, as far as the meter affords it.
+    /// Matches the stale documents in `among` against the pattern again, as far as the meter allows.
     pub fn refresh(&mut self, terms: &Terms, among: &RoaringBitmap, meter: &Meter) {
         for no in &self.stale & among {
             if !meter.afford(terms.of_document(no).count() as u64 * (WORD_COST + self.pattern.cost())) {

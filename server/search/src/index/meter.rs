@@ -1,22 +1,22 @@
-//! Counts the work under one hold of a partition's lock, in estimated nanoseconds.
+//! Measures the work done while a partition's lock is held, in estimated nanoseconds.
 
 use crate::{Error, Result};
 use std::cell::Cell;
 
-/// The usual budget of a hold.
+/// The default work budget for one acquisition of the lock.
 pub const SLICE: u64 = 200_000;
 /// The cost of looking a key up.
 pub const LOOKUP_COST: u64 = 300;
 /// The clock is read after this much work.
 const CLOCK_PERIOD: u64 = 20_000;
-/// Work counts for at least this fraction of the time that it has really taken.
+/// The work counted is at least the elapsed time divided by this, in case the estimates are too low.
 const ELAPSED_DIVISOR: u64 = 2;
 
 pub struct Meter {
     budget: u64,
     clock: fn() -> u64,
     deadline_ns: u64,
-    /// The time of the first look at the clock.
+    /// The time of the first clock reading.
     begun_ns: Cell<Option<u64>>,
     spent: Cell<u64>,
     next_check: Cell<u64>,
@@ -37,7 +37,7 @@ impl Meter {
         self.budget
     }
 
-    /// Whether the work must be finished under this hold, as in a transaction.
+    /// Whether the work must finish without releasing the lock, as in a transaction.
     pub fn is_unlimited(&self) -> bool {
         self.budget == u64::MAX
     }
@@ -69,8 +69,8 @@ impl Meter {
         if self.has_timed_out.get() { Err(Error::timeout()) } else { Ok(()) }
     }
 
-    /// Runs work that cannot be resumed. Returns its result and what it has asked [`Meter::afford`] for, or `None` if
-    /// that was more than the `allowance`.
+    /// Runs work that cannot be resumed. Returns its result and the cost charged through [`Meter::afford`], or `None`
+    /// if that cost exceeded `allowance`.
     pub fn attempt<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Result<Option<(T, u64)>> {
         self.allowance.set(Some(allowance));
         let result = work();
@@ -78,8 +78,8 @@ impl Meter {
         self.check_time().map(|()| left.map(|left| (result, allowance - left)))
     }
 
-    /// Pays in advance for work that grows with the number of documents. If this is false, the work must be skipped,
-    /// and its [`Meter::attempt`] fails.
+    /// Charges in advance for work that grows with the number of documents. On `false`, the caller must skip the work,
+    /// and the enclosing [`Meter::attempt`] fails.
     pub fn afford(&self, cost: u64) -> bool {
         self.allowance.set(self.allowance.get().and_then(|left| left.checked_sub(cost)));
         if self.may_go_on() {
@@ -88,7 +88,7 @@ impl Meter {
         self.may_go_on()
     }
 
-    /// Whether the result of the current [`Meter::attempt`] is still of use.
+    /// Whether the current [`Meter::attempt`] has neither exceeded its allowance nor timed out.
     pub fn may_go_on(&self) -> bool {
         self.allowance.get().is_some() && !self.has_timed_out.get()
     }

@@ -1,5 +1,5 @@
-//! The part of a search that needs no consistent state: indexing the backlog and judging documents in slices, and
-//! scanning vectors without the lock. A [`Reader`] gives the same results without it, but needs a longer hold.
+//! The phase of a search that needs no consistent state: indexing the backlog and evaluating the filter in slices, and
+//! scanning vectors without the lock. A [`Reader`] gives the same results without it, but holds the lock longer.
 
 use super::evaluation::Scope;
 use super::judging::{self, Texts};
@@ -22,15 +22,15 @@ const INFO_SLICES_MAX: u32 = 64;
 /// What the caller of [`Preparation::step`] does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// Lets others use the partition.
+    /// Release the lock, so that other commands can run, and step again.
     Working,
-    /// The same, and sees to it that there is memory: no write has reserved it.
+    /// As for `Working`, but also make room in memory: no write has reserved any for the build.
     Building,
-    /// Sleeps briefly, while others build what it needs.
+    /// Sleep briefly: the search waits for memory, or for another search's text scan.
     Waiting,
-    /// Unlocks, and calls [`Preparation::scan`] until that is done.
+    /// Release the lock, and call [`Preparation::scan`] until it returns true.
     Scanning,
-    /// Reads the partition.
+    /// Read the partition: the preparation is complete.
     Ready,
 }
 
@@ -46,24 +46,26 @@ enum Stage {
 
 #[derive(Default)]
 pub struct Preparation {
-    /// Whether it judges the documents in any case. Otherwise the reader does, since most filters are cheap.
+    /// Whether to evaluate the filter in advance even if no long vector scan needs that. By default the reader
+    /// evaluates it, since most filters are cheap.
     is_thorough: bool,
     region: u16,
     stage: Stage,
-    /// The dirty keys and the last sweep of the region that it waits for. Later changes could keep it busy for ever.
+    /// How many more dirty keys to wait for, and up to which sweep. Fixed once for each region, so that continuous
+    /// writes cannot starve the search.
     awaited: Option<(u64, u64)>,
     info_slices: u32,
-    /// For a query whose only vector clause is KNN: how far the next region's scan must look.
+    /// For a query whose only vector clause is KNN: the distance limit for the next region's scan.
     cutoff: Option<Cutoff>,
-    /// By the position of the clause.
+    /// Vector scans in progress, each with the position of its clause.
     scanning: Vec<(usize, Scan)>,
     scanned: Vec<(usize, Scan)>,
-    /// The cost of what the reader cannot do in slices.
+    /// Estimated cost of the work that the reader must do without releasing the lock.
     pub unsliced_cost: u64,
 }
 
 impl Preparation {
-    /// For a search whose reader has run out of budget.
+    /// A preparation that also evaluates the filter, for a search whose reader has run out of budget.
     pub fn thorough() -> Self {
         Self { is_thorough: true, ..Self::default() }
     }
@@ -113,7 +115,8 @@ impl Preparation {
         }
     }
 
-    /// Each slice after the sweeps indexes at least one dirty key.
+    /// Whether to keep waiting for the changes that were pending at the first call. Counting calls suffices, since each
+    /// slice after the sweeps indexes at least one dirty key.
     fn waits_for_changes(&mut self, shard: &Shard) -> bool {
         let (dirty, sweeps) = shard.changes();
         let (keys, sweep) = self.awaited.get_or_insert((dirty, shard.finished_sweeps + sweeps));
@@ -235,7 +238,7 @@ fn range_candidates(scope: Scope<'_>, memo: &mut Memo, among: &RoaringBitmap) ->
     Ok(listed.and_then(|(listed, _)| listed).unwrap_or_else(|| ranges.map(|clause| (clause, among.clone())).collect()))
 }
 
-/// The cost of the original vectors that a KNN clause reads in a shard.
+/// The cost of reading the full-precision vectors that a KNN clause needs in a shard.
 fn nearest_cost(shard: &Shard, inquiry: Inquiry<'_>) -> u64 {
     let Some(position) = inquiry.query.nearest else { return 0 };
     let (clause, documents) = (&inquiry.query.vectors[position], u64::from(shard.documents.len()));

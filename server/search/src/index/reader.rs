@@ -26,13 +26,13 @@ use std::sync::Arc;
 pub(super) type KeyFilter<'a> = Option<&'a dyn Fn(&[u8]) -> bool>;
 type ShardVisitor<'a, T> = &'a mut dyn FnMut(Scope<'_>, &mut Memo, &RoaringBitmap) -> Result<Option<T>>;
 
-/// One hold of a partition's lock. Where a method returns `None`, the meter was spent: a
-/// [preparation](super::Preparation) should go on, and the call be repeated.
+/// Access to an index while its partition's lock is held. A method returns `None` if the meter's budget is spent: the
+/// caller then runs a [preparation](super::Preparation), and retries.
 pub struct Reader<'a> {
     pub keyspace: &'a mut Keyspace,
     pub record: &'a IndexRecord,
     pub now: UnixMs,
-    /// If set, only these keys count.
+    /// If set, only the keys that pass this filter are visible.
     pub owns: KeyFilter<'a>,
     pub meter: &'a Meter,
     pub memory: &'a Arc<SearchMemory>,
@@ -40,17 +40,17 @@ pub struct Reader<'a> {
     pub may_build: bool,
 }
 
-/// What a step asks of an index.
+/// The parameters of one search step on an index.
 #[derive(Clone, Copy)]
 pub struct Inquiry<'a> {
     /// The search whose memos are used.
     pub owner: &'a Owner,
     pub query: &'a Query,
-    /// Whether it wants the statistics instead of the matches.
+    /// Whether the step computes scoring statistics instead of matches.
     pub counts_words: bool,
     /// Set if the matches need scores.
     pub statistics: Option<&'a Statistics>,
-    /// KNN looks no farther.
+    /// Maximum distance of a KNN result.
     pub distance_max: f64,
 }
 
@@ -74,11 +74,11 @@ impl Snapshots {
     }
 }
 
-/// What a cursor finds of one of its rows.
+/// The content that a cursor fetches for one of its rows.
 pub enum Content<'a> {
     /// What the [`RowSaver`] has returned.
     Saved(&'a [u8]),
-    /// It may have changed, if the snapshot is on another replica.
+    /// The live document. It may have changed since the search, if the snapshot is on another replica.
     Current(Document<'a>),
 }
 
@@ -96,7 +96,7 @@ impl Reader<'_> {
         shards::update(self.keyspace, region, self.record, &Schema::of(self.record)?, self.memory, work).transpose()
     }
 
-    /// Counts the documents that a build has not indexed yet, too, unless there is no memory to list them.
+    /// The totals for FT.INFO. They include documents that are not indexed yet, unless there is no memory to list them.
     pub fn totals(&mut self) -> Result<Option<Totals>> {
         let Self { now, owns, meter, may_build, .. } = *self;
         let mut totals = Totals::default();
@@ -228,8 +228,8 @@ impl Reader<'_> {
         result.map(Option::flatten)
     }
 
-    /// Visits what is here of some rows of a cursor, each with its position in `keys`. The cursor's snapshots let go of
-    /// these rows, and last until `expires`.
+    /// Visits the locally available content of a cursor's rows, each with its position in `keys`. The cursor's
+    /// snapshots release these rows, and are kept until `expires`.
     pub fn fetch(
         &mut self,
         cursor: u64,
@@ -247,7 +247,7 @@ impl Reader<'_> {
                     (snapshot.holder, then) = (Holder::Cursor { id: cursor, expires }, snapshot.now);
                 }
                 for (position, key) in keys.iter().map(|key| items.hashed(key)).enumerate() {
-                    // A round that was repeated has left a second snapshot.
+                    // A retried round may have left a second snapshot.
                     for snapshot in shard.snapshots.iter_mut().filter(is_own) {
                         let saved = snapshot.release(key.key, shard.documents.find(key));
                         saved.iter().try_for_each(|row| visit(position, Content::Saved(row)))?;

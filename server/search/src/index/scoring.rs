@@ -13,13 +13,13 @@ const B: f64 = 0.75;
 /// The cost of storing a score.
 const FIGURE_COST: u64 = 100;
 
-/// What scores need to know about all documents.
+/// Corpus statistics for BM25.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Statistics {
     pub documents: u64,
-    /// The words in all their TEXT fields.
+    /// Total number of words in the TEXT fields of all documents.
     pub length: u64,
-    /// For each word of the query that scores, how many documents have it.
+    /// The document frequency of each scored word of the query.
     pub frequencies: Vec<u64>,
 }
 

@@ -1,6 +1,6 @@
-//! A *shard* is one index in one region. This keeps it in step with the items.
+//! A *shard* is one index in one region. This module keeps it in sync with the items.
 //!
-//! Documents are indexed as if nothing had expired. Only a search applies the time, so clocks may differ or step back.
+//! Documents are indexed as if nothing had expired. Only searches apply expiry, so clocks may differ or step back.
 
 use super::documents::Documents;
 use super::fields::FieldIndex;
@@ -22,25 +22,25 @@ use larder_keyspace::derived::View;
 use roaring::RoaringBitmap;
 use std::sync::Arc;
 
-/// A time before every deadline, at which invalidations apply.
+/// A time before every deadline: a read at this time ignores expiry, but still applies invalidations.
 const BEFORE_EXPIRY: UnixMs = 1;
-/// Beyond this many dirty keys, a write indexes one.
+/// Maximum number of dirty keys; beyond it, each write indexes one synchronously.
 pub const DIRTY_MAX: u64 = if cfg!(test) { 8 } else { 256 };
-/// How much of a key is kept for FT.INFO.
+/// Maximum length of the failed key that is kept for FT.INFO.
 const FAILED_KEY_BYTES_MAX: usize = 256;
 
-/// How much of its backlog a shard works off. Each includes the earlier ones.
+/// How much of its backlog a shard processes. Each level includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Depth {
     /// Writes and invalidations.
     Changes,
-    /// The keys from before the shard was begun.
+    /// The initial build: keys that existed before the shard was created.
     Keys,
     /// The words of the TEXT fields that have an index.
     Words,
 }
 
-/// Sets of documents.
+/// The indexing state of documents, as one set for each flag.
 #[derive(Default)]
 struct Marks {
     /// Changed since they were indexed.
@@ -53,7 +53,7 @@ struct Marks {
     failed: RoaringBitmap,
     /// Hashes whose fields have deadlines.
     timed: RoaringBitmap,
-    /// Timed, with fields that a search has found expired.
+    /// The `timed` hashes in which a search has found expired fields.
     reduced: RoaringBitmap,
 }
 
@@ -64,12 +64,12 @@ pub struct Shard {
     pub fields: Vec<FieldIndex>,
     pub words: Words,
     marks: Marks,
-    /// Where the search for existing keys continues.
+    /// Where the initial scan for existing keys continues; `None` once it is complete.
     pub build_cursor: Option<u64>,
-    /// Dirty documents take turns from here, so that a hot one holds up no other.
+    /// Round-robin position among the dirty documents, so that a hot document cannot starve the others.
     next_dirty: DocumentNo,
-    /// At most two passes over the documents, from the last to the first, that remove invalidated ones: each with a
-    /// prefix of their keys, and how many are left.
+    /// At most two pending sweeps, which remove invalidated documents, from the last to the first. Each has a key
+    /// prefix, and the number of documents left to check.
     sweeps: Vec<(Vec<u8>, DocumentNo)>,
     pub finished_sweeps: u64,
     last_failure: Option<(Vec<u8>, String)>,
@@ -108,7 +108,7 @@ impl Shard {
         }
     }
 
-    /// The memory that is data. It includes the vectors that new documents are about to add.
+    /// The bytes that count as data rather than working memory, including the vectors of documents not indexed yet.
     pub fn bytes(&self) -> usize {
         let new = self.marks.new.len() as usize;
         let fields = self.fields.iter().zip(&self.schema.fields).map(|(index, field)| match &field.kind {
@@ -118,7 +118,7 @@ impl Shard {
         size_of::<Self>() + self.documents.bytes() + fields.sum::<usize>() + self.words.bytes(&[Standing::Permanent])
     }
 
-    /// Brings the count of its working memory up to date.
+    /// Updates the working memory that is charged to this shard.
     pub fn recharge(&mut self) {
         let readers = self.words.bytes(&[Standing::Scan]) + self.snapshots.iter().map(Snapshot::bytes).sum::<usize>();
         self.charge.set(self.words.bytes(&[Standing::Unused, Standing::Used]), readers);
@@ -158,13 +158,13 @@ impl Shard {
         at.map_or_else(|| Memo::new(owner), |at| self.memos.swap_remove(at))
     }
 
-    /// Has the snapshots save a document, before it or its entries change.
+    /// Saves a document's row in the snapshots that need it, before the document or its index entries change.
     pub fn preserve(&mut self, items: View<'_>, no: DocumentNo) {
         let indexed = Indexed { schema: &self.schema, documents: &self.documents, fields: &self.fields, items };
         self.snapshots.retain_mut(|it| !it.is_abandoned(None) && (!it.needs(no) || it.save(indexed, no)));
     }
 
-    /// Notes a change of a key under the prefixes.
+    /// Records a write to a key that matches the index's prefixes.
     pub fn note_change(&mut self, items: View<'_>, key: HashedKey<'_>, kind: Option<CollectionKind>) {
         self.drop_abandoned(None);
         if kind != Some(self.kind()) {
@@ -172,7 +172,7 @@ impl Shard {
         }
         let no = self.documents.find(key).unwrap_or_else(|| self.add(key));
         self.marks.dirty.insert(no);
-        // This key may be in the middle of a rollback.
+        // Index another key, since this one may be in the middle of a rollback.
         if self.marks.dirty.len() > DIRTY_MAX
             && let Some(other) = (0..2).find_map(|_| self.take_turn().filter(|other| *other != no))
         {
@@ -204,7 +204,7 @@ impl Shard {
         self.changes() != (0, 0)
     }
 
-    /// About how many documents' worth of work is left; 0 only if there is none.
+    /// Estimated number of documents left to process; 0 only if there is no work.
     pub fn backlog(&self, items: View<'_>) -> u64 {
         let unseen = self.build_cursor.map_or(0, |at| 1 + (((!at >> 32) * items.count() as u64) >> 32));
         let unswept: u64 = self.sweeps.iter().map(|(_, left)| 1 + u64::from(self.documents.len().min(*left))).sum();
@@ -212,7 +212,7 @@ impl Shard {
         unseen + unswept + self.marks.dirty.len() + self.marks.found.len() + unfilled
     }
 
-    /// Works off the backlog, until the meter is spent. Dirty keys go last, since writers bound their number.
+    /// Processes the backlog until the meter is spent. Dirty keys go last, since writers bound their number.
     pub fn catch_up(&mut self, items: View<'_>, depth: Depth, meter: &Meter) {
         while !meter.is_spent() {
             let cost = match (depth >= Depth::Keys, self.marks.found.min(), self.build_cursor) {
@@ -232,7 +232,7 @@ impl Shard {
         }
     }
 
-    /// Finds the keys from before the shard was begun, without indexing them. Returns whether it has all.
+    /// Lists the keys that existed before the shard was created, without indexing them. Returns whether it is done.
     pub fn list_keys(&mut self, items: View<'_>, meter: &Meter) -> bool {
         while let Some(from) = self.build_cursor.filter(|_| !meter.is_spent()) {
             meter.spend(self.build(items, from));
@@ -270,7 +270,7 @@ impl Shard {
         cost
     }
 
-    /// Takes a key that a build has come across.
+    /// Queues a key from the initial scan for indexing, if it belongs to this index.
     pub fn discover(&mut self, key: HashedKey<'_>, kind: Option<CollectionKind>) {
         if kind == Some(self.kind()) && self.schema.covers(key.key) && self.documents.find(key).is_none() {
             let no = self.add(key);
@@ -335,7 +335,7 @@ impl Shard {
 
     /// Indexes a document as it is at `now`. `None` if it is invisible.
     fn read(&mut self, items: View<'_>, no: DocumentNo, now: UnixMs, with_words: bool) -> Option<u64> {
-        // Its entries may change although the item has not.
+        // A field may have expired, so the index entries can change without a write to the item.
         if self.marks.timed.contains(no) {
             self.preserve(items, no);
         }
@@ -371,17 +371,17 @@ impl Shard {
         due
     }
 
-    /// [`Shard::visible`] without the documents that it would index again.
+    /// [`Shard::visible`], minus the documents that it would have to reindex.
     pub fn settled(&mut self, now: UnixMs) -> RoaringBitmap {
         self.documents.all() - self.due(now) - &self.marks.failed - &self.marks.new
     }
 
-    /// How many documents [`Shard::visible`] is known to index again.
+    /// The number of documents that [`Shard::visible`] is known to reindex.
     pub fn unsettled(&self) -> u64 {
         self.marks.reduced.len()
     }
 
-    /// The documents that a search at `now` sees. It indexes those again that lose or regain fields at that time.
+    /// The documents that a search at `now` sees. Reindexes the hashes whose set of expired fields may have changed.
     pub fn visible(&mut self, items: View<'_>, now: UnixMs) -> RoaringBitmap {
         let mut expired = self.due(now);
         for no in self.marks.reduced.clone() {
@@ -390,7 +390,7 @@ impl Shard {
         self.documents.all() - expired - &self.marks.failed - &self.marks.new
     }
 
-    /// The same with the documents that were never indexed, and may turn out to be malformed.
+    /// [`Shard::visible`], plus the documents that were never indexed and may turn out to be malformed.
     pub fn counted(&mut self, items: View<'_>, now: UnixMs) -> RoaringBitmap {
         self.visible(items, now) | &self.marks.new
     }

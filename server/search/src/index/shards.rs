@@ -1,4 +1,4 @@
-//! The shards of one database in one region, as the keyspace knows them.
+//! The shards of one database in one region, attached to the keyspace as derived state.
 
 use super::shard::Shard;
 use crate::schema::Schema;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub struct Shards {
     /// Sorted by id.
     pub list: Vec<Shard>,
-    /// The prefixes of all shards by their lengths, each with its id, sorted.
+    /// The key prefixes of all shards, grouped by length. Each group is a sorted list of prefixes with shard ids.
     prefixes: BTreeMap<usize, Vec<(Vec<u8>, u64)>>,
     bytes: usize,
     snapshots: usize,
@@ -49,8 +49,8 @@ impl Shards {
         found
     }
 
-    /// Takes the builds that were at the same place along with one that has advanced. After a load, any number of
-    /// indexes thus cost two passes over the keys.
+    /// After one build has scanned from `start` to `end`, advances all other builds that are at `start`. After a load,
+    /// any number of indexes thus cost only two passes over the keys.
     fn follow_build(&mut self, items: View<'_>, start: Option<u64>, end: Option<u64>) {
         if start == end || self.list.iter().all(|shard| shard.build_cursor != start) {
             return;
@@ -111,14 +111,14 @@ impl Derived for Shards {
     }
 }
 
-/// The items of an index's database in a region, and its shard if that is begun. `None` if there is nothing to read.
+/// The items of an index's database in a region, and its shard if that exists. `None` if there is nothing to read.
 pub fn find<'a>(keyspace: &'a Keyspace, region: u16, record: &IndexRecord) -> Option<(View<'a>, Option<&'a Shard>)> {
     let (_, items, shards) = derived::databases::<Shards>(keyspace, region).find(|(no, ..)| *no == record.database)?;
     let shard = shards.and_then(|shards| Some(&shards.list[shards.position(record.id).ok()?]));
     (items.count() > 0 || shard.is_some_and(|shard| !shard.snapshots.is_empty())).then_some((items, shard))
 }
 
-/// Works on a shard, which this begins if necessary. `None` if there is nothing to read in the region.
+/// Runs `work` on a shard, creating the shard if necessary. `None` if there is nothing to read in the region.
 pub fn update<R>(
     keyspace: &mut Keyspace,
     region: u16,

@@ -65,7 +65,7 @@ impl Matches<'_> {
 }
 
 pub trait RowSaver: Send + Sync {
-    /// Encodes all that the search may still want of a document. `None` if that is too much.
+    /// Encodes all that the search may still need of a document. `None` if the row exceeds the memory limit.
     fn save(&self, matches: &Matches<'_>, no: DocumentNo) -> Option<Vec<u8>>;
 }
 
@@ -93,7 +93,7 @@ pub struct Snapshot {
     /// The unchanged matches that were not read yet, and those that were read and are kept.
     unread: RoaringBitmap,
     kept: RoaringBitmap,
-    /// The same for changed matches: their keys and rows.
+    /// The keys and saved rows of changed matches, likewise divided into unread and kept.
     saved_unread: Vec<(Vec<u8>, Vec<u8>)>,
     saved_kept: BTreeMap<Vec<u8>, Vec<u8>>,
     saved_bytes: usize,
@@ -119,7 +119,7 @@ impl Snapshot {
         self.saved_bytes
     }
 
-    /// Whether nobody will read it any more. Without a time, cursors count as open.
+    /// Whether the snapshot has no reader left. If `now` is `None`, cursors do not expire.
     pub fn is_abandoned(&self, now: Option<UnixMs>) -> bool {
         match self.holder {
             Holder::Search(ref owner) => owner.strong_count() == 0,
@@ -133,7 +133,7 @@ impl Snapshot {
         self.unread.contains(no) || self.kept.contains(no)
     }
 
-    /// Saves the row of a document that it [needs](Self::needs). If this fails, the snapshot is of no use any more.
+    /// Saves the row of a document that the snapshot [needs](Self::needs). On `false`, the snapshot must be dropped.
     pub fn save(&mut self, indexed: Indexed<'_>, no: DocumentNo) -> bool {
         let matches = Matches { indexed, now: self.now, figures: &self.figures };
         let Some(row) = self.saver.save(&matches, no) else { return false };
@@ -168,7 +168,7 @@ pub struct OpenSnapshot<'a> {
 }
 
 impl OpenSnapshot<'_> {
-    /// Visits each match once: all that were saved, and others until the meter is spent. Returns whether none is left.
+    /// Visits unread matches: all saved rows, then live documents until the meter is spent. Returns whether it is done.
     pub fn read_on(&mut self, meter: &Meter, visit: Visitor<'_>) -> Result<bool> {
         let Snapshot { now, figures, unread, kept, saved_unread, saved_kept, .. } = self.snapshot;
         let mut freed = 0;
@@ -208,7 +208,7 @@ impl OpenSnapshot<'_> {
         Ok(true)
     }
 
-    /// Leaves the matches that are kept to a cursor, which reads only their documents.
+    /// Hands the kept matches over to a cursor. Drops the scores and distances, since a cursor reads only documents.
     pub fn pass_to_cursor(&mut self, id: u64, expires: UnixMs) {
         self.snapshot.holder = Holder::Cursor { id, expires };
         self.snapshot.figures = Figures::default();

@@ -19,7 +19,7 @@ use std::sync::Arc;
 const TERM_BYTES: usize = 56;
 const BITMAP_BYTES: usize = 128;
 const POSTING_BYTES: usize = 3;
-/// A term of more documents than this has a bitmap.
+/// Maximum length of an inline posting list; a longer one becomes a bitmap.
 const FEW_MAX: usize = 16;
 
 /// The cost of indexing an occurrence of a term, and of finding a word in a text.
@@ -91,7 +91,7 @@ pub struct Terms {
     /// The terms that differ from their stems.
     by_stem: BTreeSet<(Box<[u8]>, TermNo)>,
     terms: HashTable<Term>,
-    /// A number is used again only after all others, so a search may remember it.
+    /// The last term number assigned. Numbers are reused only after wrapping around, so a search may cache them.
     last_no: TermNo,
     of_documents: Lists<TermNo>,
     occurrences: u64,
@@ -120,7 +120,7 @@ impl Terms {
         100 + 3 * self.occurrences / u64::from(documents.max(1))
     }
 
-    /// The terms of a document in their order. Where two are not adjacent, a number that is no term separates them.
+    /// The terms of a document in order, with a `GAP` or `BOUNDARY` marker between terms that are not adjacent.
     #[inline]
     pub fn list(&self, no: DocumentNo) -> &[TermNo] {
         self.of_documents.get(no)
@@ -150,7 +150,7 @@ impl Terms {
         self.terms.find(hash(no), |term| term.no == no).map(|term| &term.postings)
     }
 
-    /// The stem of a term if that differs, and the memory of both.
+    /// The stem of a term, if it differs from the term, and the memory that both take.
     fn stem_and_bytes(&self, term: &[u8]) -> (Option<Box<[u8]>>, usize) {
         let stem = self.stems.then(|| text::stem(term)).filter(|stem| **stem != *term);
         let bytes = TERM_BYTES + term.len() + stem.as_ref().map_or(0, |stem| TERM_BYTES + stem.len());
@@ -175,7 +175,7 @@ impl Terms {
         no
     }
 
-    /// Changes the postings of a term, and drops it with its last one.
+    /// Changes the postings of a term, and removes the term if none is left.
     fn edit(&mut self, no: TermNo, edit: &dyn Fn(&mut Postings)) {
         let Ok(mut entry) = self.terms.find_entry(hash(no), |term| term.no == no) else { unreachable!("it is in use") };
         let postings = &mut entry.get_mut().postings;
@@ -211,7 +211,7 @@ impl Terms {
     ) -> u64 {
         let (mut list, mut words) = (SmallVec::<[TermNo; 8]>::new(), 0);
         for value in values {
-            // What stands between the last entry and the next term.
+            // The gap or boundary marker to insert before the next term. A bare `GAP` means none.
             let mut between = if matches!(field.kind, FieldKind::Text { .. }) { BOUNDARY } else { GAP };
             field.terms(value.as_ref(), stop_words, &mut |term| {
                 words += 1;
@@ -246,7 +246,7 @@ impl Terms {
         self.of_documents.swap_remove(removed, last);
     }
 
-    /// Visits the terms that a pattern stands for, some perhaps twice. Returns what that has cost.
+    /// Visits the terms that match a pattern, some perhaps twice. Returns the cost.
     pub fn expand(&self, pattern: &Pattern, visit: &mut dyn FnMut(TermNo)) -> u64 {
         let exactly = |term: &[u8]| self.dictionary.get(term).copied();
         let mut tested = 0;

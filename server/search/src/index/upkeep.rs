@@ -1,4 +1,4 @@
-//! The background work on a replica's indexes: building them, and keeping their working memory within its limits.
+//! Background maintenance of a replica's indexes: building them, and keeping their working memory within its limits.
 
 use super::meter::Meter;
 use super::shard::{Depth, Shard};
@@ -14,27 +14,27 @@ use larder_keyspace::{Keyspace, derived, reclaim};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The cost of beginning a shard, or a field of it.
+/// Estimated cost of creating a shard, or the index of one of its TEXT fields.
 const BEGIN_COST: u64 = 2000;
 
-/// What the indexes of a node may have.
+/// The inputs that decide which indexes a node builds and keeps.
 pub struct Policy<'a> {
     pub catalog: &'a Catalog,
-    /// Nothing is built in these databases.
+    /// Databases that are out of memory. Their indexes follow writes, but no build runs.
     pub full: &'a [DatabaseNo],
-    /// The TEXT fields that recent queries have named, each with the id of its index.
+    /// The TEXT fields that recent queries have used, as pairs of index id and field.
     pub used: &'a BTreeSet<(u64, FieldNo)>,
     pub memory: &'a Arc<SearchMemory>,
-    /// The most that [`SearchMemory::words`] may be while it includes unused fields, and at all.
+    /// Limits on [`SearchMemory::words`] for building the index of an unused TEXT field, and of a used one.
     pub unused_bytes_max: usize,
     pub used_bytes_max: usize,
     pub now: UnixMs,
 }
 
 impl Policy<'_> {
-    /// The standing that the index of a TEXT field should have in a shard, if it should exist.
+    /// The retention class that a TEXT field's index should have in a shard. `None` if the index should not exist.
     fn standing(&self, shard: &Shard, field: FieldNo, may_build: bool) -> Option<Standing> {
-        // Beside vectors, text is usually just a payload.
+        // In an index with vectors, TEXT fields are usually payload that no query searches.
         let has_vectors = || shard.schema.fields.iter().any(|it| matches!(it.kind, FieldKind::Vector(_)));
         let (standing, bytes_max) = match () {
             () if self.catalog.indexes_words(shard.id, field) => (Standing::Permanent, usize::MAX),
@@ -67,17 +67,17 @@ impl Policy<'_> {
     }
 }
 
-/// In the order of their turns. Shards are begun before any is built, so that they share the scan of the keys.
+/// A maintenance task, in order of priority. All shards are created before any is built, so they share one key scan.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Chore {
     Align,
     Build,
-    /// This may never end.
+    /// Indexes changes and TEXT fields. Comes last, because it never finishes under continuous writes.
     CatchUp,
 }
 
-/// Does one slice of background work: begins and drops shards and fields, and indexes keys. Returns whether more may
-/// be left.
+/// Does one slice of maintenance: creates and drops shards and TEXT indexes, and indexes keys. Returns whether work may
+/// remain.
 pub fn maintain(keyspace: &mut Keyspace, policy: &Policy<'_>, meter: &Meter) -> bool {
     let mut due = Vec::new();
     for region in 0..keyspace.regions() {
@@ -124,15 +124,15 @@ pub fn maintain(keyspace: &mut Keyspace, policy: &Policy<'_>, meter: &Meter) -> 
     has_more
 }
 
-/// What gives way when working memory is short, in this order.
+/// What to evict when working memory is short, in eviction order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sacrifice {
     UnusedFields,
-    /// Fields in use whose build has not ended.
+    /// Indexes of used TEXT fields that are still being built.
     UnfinishedFields,
     UsedFields,
     IdleScans,
-    /// The snapshots that have saved at least this many bytes. Their searches start again, and their cursors may fail.
+    /// Snapshots that have saved at least this many bytes. Their searches restart, and their cursors may fail.
     Snapshots(usize),
 }
 
@@ -147,7 +147,7 @@ impl Sacrifice {
         }
     }
 
-    /// Drops one thing, if the shard has one.
+    /// Evicts one text index or snapshot of this kind from the shard. Returns whether there was one.
     fn take_from(self, shard: &mut Shard) -> bool {
         if let Self::Snapshots(bytes_min) = self {
             let at = shard.snapshots.iter().position(|snapshot| snapshot.bytes() >= bytes_min);
@@ -158,7 +158,7 @@ impl Sacrifice {
     }
 }
 
-/// Drops things of one kind for as long as memory `is_short`. Returns the ids of the indexes that have lost any.
+/// Evicts text indexes or snapshots of one kind while memory `is_short`. Returns the ids of the affected indexes.
 pub fn shed(keyspace: &mut Keyspace, sacrifice: Sacrifice, is_short: &dyn Fn() -> bool) -> BTreeSet<u64> {
     let mut affected = BTreeSet::new();
     for region in 0..keyspace.regions() {
@@ -178,7 +178,8 @@ pub fn shed(keyspace: &mut Keyspace, sacrifice: Sacrifice, is_short: &dyn Fn() -
     affected
 }
 
-/// The memory of a TEXT field's index, and that of the index's permanent ones. `None` unless it is complete.
+/// The bytes of a TEXT field's index, and of all permanent TEXT indexes of `record`. `None` unless the field is fully
+/// indexed in every region.
 pub fn words_bytes(keyspace: &Keyspace, record: &IndexRecord, field: FieldNo) -> Option<(usize, usize)> {
     let mut regions = (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record));
     regions.try_fold((0, 0), |(own, permanent), (_, shard)| {

@@ -17,26 +17,26 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A scan that no search uses is kept for this long, for the next round or page of its search.
+/// How long an idle text scan is cached, for the next round or page of its search.
 const SCAN_IDLE_MS: u64 = 5000;
 const IDLE_SCANS_MAX: usize = 4;
-/// Indexing a document costs as much as scanning this many.
+/// Indexing one document costs as much as scanning this many documents.
 const SCANS_PER_BUILD: u64 = 8;
 
-/// How firmly a [`Text`] is kept.
+/// The retention class of a [`Text`], from the first to be dropped to the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
-    /// It has only the words of a query.
+    /// A temporary index of only the words that one query seeks.
     Scan,
-    /// It takes only memory that is free.
+    /// The index of a field that no recent query has used. Kept only in otherwise free memory.
     Unused,
-    /// A recent query has named its field, so it may take working memory.
+    /// The index of a field that a recent query has used. May take working memory.
     Used,
-    /// It is data, and all replicas have it.
+    /// An index that the catalog records. It counts as data, and all replicas build it.
     Permanent,
 }
 
-/// Identifies a [`Text`]. A search holds a clone while it needs that.
+/// Identifies a [`Text`]. A search holds a clone while it uses that text.
 pub type Pin = Arc<()>;
 
 pub struct Text {
@@ -68,7 +68,7 @@ impl Text {
         self.standing != Standing::Scan
     }
 
-    /// Whether a changed document is indexed at once. Otherwise writers leave that to the background task.
+    /// Whether a changed document is reindexed together with its other fields, rather than by the background task.
     pub fn is_eager(&self) -> bool {
         self.standing >= Standing::Used || self.is_pinned()
     }
@@ -104,9 +104,9 @@ impl Lengths {
 #[derive(Default)]
 pub struct Words {
     pub texts: Vec<Text>,
-    /// Begun with the first whole text, or the first query that scores.
+    /// Created with the first index of a whole field, or by the first query that needs scores.
     pub lengths: Option<Lengths>,
-    /// For each field that was dropped for lack of memory, the bytes that a document needs.
+    /// For each field whose index was evicted for lack of memory, its bytes per document at that time.
     needs: BTreeMap<FieldNo, usize>,
 }
 
@@ -122,7 +122,7 @@ impl Words {
         self.texts.iter().find(|text| text.field == field && text.is_whole())
     }
 
-    /// The documents that the whole texts and the lengths lack.
+    /// The documents still to be indexed: one set for each index of a whole field, and one for the lengths.
     pub fn unfilled(&self) -> impl Iterator<Item = &RoaringBitmap> {
         let texts = self.texts.iter().filter(|text| text.is_whole()).map(|text| &text.unfilled);
         texts.chain(self.lengths.iter().filter(|_| self.texts.iter().any(Text::is_whole)).map(|it| &it.unfilled))
@@ -133,7 +133,7 @@ impl Words {
         self.needs.get(&field).map_or(0, |bytes| bytes * documents as usize / 4 * 5)
     }
 
-    /// Begins, drops or reclassifies the whole text of a field.
+    /// Creates, drops or reclassifies the index of a whole TEXT field.
     pub fn set_standing(&mut self, field: FieldNo, standing: Option<Standing>, schema: &Schema, documents: &Documents) {
         match (self.texts.iter().position(|text| text.field == field && text.is_whole()), standing) {
             (Some(at), Some(standing)) => self.texts[at].standing = standing,
@@ -187,8 +187,8 @@ impl Words {
         self.remove(at);
     }
 
-    /// The text in which a search finds its words. `None` if it should wait for another search that scans the field.
-    /// Scans at the same time would all be late, and would take the time from the field's build.
+    /// Picks the index or scan in which a search looks up its words. `None` if it should wait for another search's scan
+    /// of the field: concurrent scans would slow down each other, and the field's build.
     pub fn choose(
         &mut self,
         sought: &Arc<Sought>,

@@ -32,7 +32,7 @@ struct Attributes {
 }
 
 impl Parser<'_> {
-    /// What follows an `@`. Words are sought only in those of its fields that are also among the `outer` ones.
+    /// Parses the clause after an `@`. A text clause searches only those of its fields that are also in `outer`.
     pub fn field_clause(&mut self, outer: &Fields) -> Result<Expression> {
         let field = self.field()?;
         let is_indexed = self.schema.fields[field].is_indexed;
@@ -107,7 +107,7 @@ impl Parser<'_> {
         Ok(fields.into())
     }
 
-    /// What follows `ismissing(`.
+    /// Parses the clause after `ismissing(`.
     pub fn missing(&mut self) -> Result<Filter> {
         self.input.expect("@")?;
         let field = self.field()?;
@@ -180,7 +180,7 @@ impl Parser<'_> {
         Ok(Filter::Geo { field, longitude, latitude, meters: radius * unit })
     }
 
-    /// What follows `=>[`. Returns the position of the clause.
+    /// Parses the KNN clause after `=>[`. Returns its position among the vector clauses.
     pub fn nearest(&mut self) -> Result<usize> {
         self.input.expect("KNN")?;
         let count = self.input.count()?;

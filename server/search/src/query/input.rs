@@ -226,7 +226,7 @@ impl<'a> Input<'a> {
         self.parsed("a number that is not negative", |it| text::number(it).filter(|&number| number >= 0.0))
     }
 
-    /// No index has more documents than fit in 32 bits, so larger counts mean the same.
+    /// Parses a count, capped at `u32::MAX`: no index has more documents.
     pub fn count(&mut self) -> Result<usize> {
         Ok(self.parsed("an integer that is not negative", text::count)?.min(u32::MAX as usize))
     }

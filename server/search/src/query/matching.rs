@@ -5,7 +5,7 @@ use crate::text;
 use smallvec::{SmallVec, smallvec};
 
 impl Pattern {
-    /// Whether its terms can only be found by a walk through the dictionary.
+    /// Whether finding the matching terms takes a dictionary scan instead of a lookup.
     pub fn is_broad(&self) -> bool {
         !matches!(self, Self::Exact(_) | Self::Stemmed { .. })
     }
@@ -41,13 +41,13 @@ impl Pattern {
     }
 }
 
-/// The text without its first character. A byte that begins none counts as one.
+/// The text without its first UTF-8 character. An invalid byte counts as one character.
 fn after_character(text: &[u8]) -> Option<&[u8]> {
     let rest = text.get(1..)?;
     Some(&rest[rest.iter().take(3).take_while(|byte| text[0] >= 0xC0 && **byte & 0xC0 == 0x80).count()..])
 }
 
-/// After a mismatch only the latest `*` takes more, so the time is at most the product of the lengths.
+/// Glob matching. It backtracks only to the latest `*`, so the time is at most the product of the lengths.
 fn fits(mut parts: &[Glob], mut text: &[u8]) -> bool {
     let mut retry: Option<(&[Glob], &[u8])> = None;
     loop {
@@ -85,12 +85,12 @@ fn is_within(one: &str, other: &str, edits: u8) -> bool {
 }
 
 impl Phrase {
-    /// Whether it occurs among the words of a text, which come with their positions. `fits` tells whether a word may
-    /// stand at a place of the phrase. Words that fit nowhere may be left out.
+    /// Whether the phrase occurs among `words`, which come with their positions in the text. `fits` tells whether a
+    /// word matches a given position of the phrase. Words that match no position may be left out.
     #[inline]
     pub fn occurs_among<T>(&self, words: impl Iterator<Item = (usize, T)>, fits: impl Fn(usize, &T) -> bool) -> bool {
         let Some(last) = self.words.len().checked_sub(1) else { return false };
-        // In order: the latest start of a match of the phrase up to each word. Otherwise: where each was last seen.
+        // For each phrase word: the latest start of a match up to it or, if order is ignored, its latest position.
         let mut starts: SmallVec<[Option<usize>; 8]> = smallvec![None; self.words.len()];
         for (position, term) in words {
             let is_near = |start: Option<usize>, place: usize| {

@@ -19,7 +19,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 const QUERY_BYTES_MAX: usize = 64 << 10;
-/// A scan for more patterns than this keeps all words, rather than test each against all patterns.
+/// Maximum number of patterns that a text scan filters by; beyond it, the scan keeps all words.
 const SCANNED_PATTERNS_MAX: usize = 64;
 /// A query with more clauses and patterns than this, or more broad patterns, [is long](Query::is_long).
 const SHORT_LENGTH_MAX: usize = 2048;
@@ -45,9 +45,9 @@ pub struct Query {
     pub vectors: Vec<VectorClause>,
     /// The position of the KNN clause in `vectors`.
     pub nearest: Option<usize>,
-    /// One for each TEXT field that it names.
+    /// The words sought, with one entry for each TEXT field in the query.
     pub sought: Vec<Arc<Sought>>,
-    /// Its distinct [broad](Pattern::is_broad) patterns with their fields, unless it is long.
+    /// The distinct [broad](Pattern::is_broad) patterns with their fields. Empty if the query is long.
     pub broad: BTreeSet<(FieldNo, Pattern)>,
     /// Whether it has so many clauses that its evaluation cannot be divided into short slices.
     pub is_long: bool,
@@ -57,7 +57,7 @@ pub struct Query {
 #[derive(Debug, PartialEq)]
 pub struct Sought {
     pub field: FieldNo,
-    /// `None` if there are many.
+    /// `None` if there are more than `SCANNED_PATTERNS_MAX`.
     pub patterns: Option<Vec<Pattern>>,
 }
 
@@ -118,7 +118,7 @@ pub struct Phrase {
     pub is_in_order: bool,
 }
 
-/// The terms that a word or tag stands for. Its bytes are normalized as those of documents are.
+/// Selects the terms that a query's word or tag matches. Its bytes are normalized like those of documents.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pattern {
     Exact(Vec<u8>),
@@ -130,7 +130,7 @@ pub enum Pattern {
     Prefix(Vec<u8>),
     Suffix(Vec<u8>),
     Infix(Vec<u8>),
-    /// With the greatest Levenshtein distance.
+    /// A word, and the maximum Levenshtein distance from it.
     Fuzzy(Vec<u8>, u8),
     Wildcard(Vec<Glob>),
 }
@@ -172,7 +172,7 @@ impl Query {
         Self { filter, vectors, nearest, sought, broad: if is_long { BTreeSet::new() } else { broad }, is_long }
     }
 
-    /// Whether words add to its scores, which then need statistics. Negated words do not.
+    /// Whether the query has words that add to the score, and so needs BM25 statistics. Negated words do not count.
     pub fn has_words(&self) -> bool {
         self.filter.has_words()
     }

@@ -28,7 +28,7 @@ pub(super) struct Parser<'a> {
     pub schema: &'a Schema,
     pub options: QueryOptions<'a>,
     pub vectors: Vec<VectorClause>,
-    /// The fields of words without a field modifier, which are recognized by sharing this allocation.
+    /// The default fields, for words without a field modifier. Such words are recognized by pointer equality with this.
     all_fields: Fields,
     depth: usize,
 }
@@ -198,7 +198,7 @@ impl Parser<'_> {
         self.words(fields)
     }
 
-    /// What follows `@field:` for TEXT fields.
+    /// Parses the clause after `@field:` for TEXT fields.
     pub fn text_clause(&mut self, fields: &Fields) -> Result<Expression> {
         self.input.skip_separators();
         let start = self.input.rest;
@@ -209,7 +209,8 @@ impl Parser<'_> {
             self.input.take(1);
             operands.extend(self.operand(fields)?);
         }
-        // LangGraph deletes what `@prefix:a @key:{k}` finds. Without the stop word, that is `k` in every namespace.
+        // Keep a lone stop word: LangGraph deletes what `@prefix:a @key:{k}` finds, and without `a` that is `k` in
+        // every namespace.
         let written = start[..start.len() - self.input.rest.len()].trim_ascii_end();
         let written = written.strip_suffix(b"'").filter(|_| self.options.grammar.is_current()).unwrap_or(written);
         if operands.is_empty() && text::word_length(written) == written.len() && !self.input.is_at_word() {

@@ -4,7 +4,7 @@ use super::{Fields, Filter, Pattern, Phrase};
 use crate::{Error, Result};
 use std::collections::BTreeMap;
 
-/// Each word of a document is tested against all patterns of such a phrase.
+/// Maximum patterns in a SLOP or INORDER phrase, since each word of a document is tested against all of them.
 const PATTERNS_MAX: usize = 32;
 
 #[derive(Clone, Copy)]

@@ -15,7 +15,7 @@ pub(super) struct Collector {
     pub total: u64,
     pub kept: Kept,
     pub budget: Budget,
-    /// Whether a partition has kept the content of a row.
+    /// Whether any row has left its content in a partition, to be fetched later.
     pub has_deferred: bool,
 }
 
@@ -44,7 +44,7 @@ impl Collector {
         }
     }
 
-    /// Returns whether it has kept the row. The caller can use the memory of what is left in `row` again.
+    /// Returns whether the row was kept. The caller may reuse the allocations left in `row`.
     pub fn add(&mut self, row: &mut Row) -> Result<bool> {
         self.total += 1;
         match &mut self.kept {
@@ -65,10 +65,10 @@ impl Collector {
         }
     }
 
-    /// Merges what a partition's collector has encoded.
+    /// Adds the rows or groups that a partition's collector has encoded.
     pub fn absorb(&mut self, input: &mut ByteReader<'_>) -> Result<()> {
         self.total = self.total.saturating_add(input.varint().ok_or_else(malformed)?);
-        // Only the one group of a GROUPBY without properties and reducers has no bytes.
+        // Each row takes at least one byte, except the single group of a GROUPBY without properties or reducers.
         let count = input.length().filter(|count| *count <= input.rest().len() + 1).ok_or_else(malformed)?;
         match &mut self.kept {
             Kept::Groups(groups) => (0..count).try_for_each(|_| groups.absorb(input, &mut self.budget)),
@@ -84,8 +84,7 @@ impl Collector {
     }
 }
 
-/// The first `bound` rows of an order. If it is bounded, they form a binary heap with the last at its root, so that no
-/// row takes long to add.
+/// The first `bound` rows in sort order. If bounded, they form a max-heap, so adding a row takes logarithmic time.
 pub(super) struct Top {
     pub rows: Vec<Row>,
     order: Arc<[SortKey]>,
@@ -94,7 +93,7 @@ pub(super) struct Top {
 }
 
 impl Top {
-    /// A row behind which no other can be among the first.
+    /// The last of the kept rows, once the heap is full. Rows that sort after it can be discarded.
     pub fn last(&self) -> Option<&Row> {
         self.rows.first().filter(|_| self.rows.len() == self.bound)
     }

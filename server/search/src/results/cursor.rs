@@ -28,13 +28,13 @@ pub struct Cursor {
     pub(super) id: u64,
     /// The rows of the next reply.
     page: Vec<Row>,
-    /// The positions of those that lack their content, by key.
+    /// By key, the positions in `page` of the rows whose content is not fetched yet.
     lacking: BTreeMap<Vec<u8>, usize>,
     /// The later rows, encoded, from `read_bytes` on.
     rest: Vec<u8>,
     read_bytes: usize,
     total: u64,
-    /// Whether partitions keep content for it.
+    /// Whether partitions hold snapshots with content for this cursor.
     pub(super) has_snapshots: bool,
 }
 
@@ -116,7 +116,7 @@ impl Cursor {
         self.page.iter().map(|row| per_row + row.bytes() as u64 / 4).sum()
     }
 
-    /// Writes the page, or nothing if it fails. The reply repeats each name in each row, and may be too large for that.
+    /// Writes the page, or nothing on error. Checks the size again, since each row of the reply repeats field names.
     pub(super) fn write(mut self, bytes_max: usize, out: &mut ReplyBuffer) -> Result<Finished> {
         if self.lacks_content() {
             return Err(Error(

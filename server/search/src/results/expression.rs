@@ -32,7 +32,7 @@ pub(super) enum Operator {
 
 /// The highest precedence. Only this operator groups from the right.
 const POWER: u8 = 6;
-/// With their precedence. No symbol comes after one of its prefixes.
+/// Operators with their precedence. A symbol is listed before any of its prefixes, so that the longest matches.
 const OPERATORS: [(&str, u8, Operator); 14] = [
     ("||", 1, Operator::Or),
     ("&&", 2, Operator::And),
@@ -88,7 +88,7 @@ impl Operator {
         Ok(match self {
             Self::Or => Value::of_truth(left.is_true() || right()?.is_true()),
             Self::And => Value::of_truth(left.is_true() && right()?.is_true()),
-            // Text that spells no number just differs from every number.
+            // Non-numeric text is unequal to every number, rather than an error.
             Self::Equals(wanted) => {
                 Value::of_truth((compare(left, &*right()?, grammar) == Ok(Some(Ordering::Equal))) == wanted)
             }
@@ -101,7 +101,7 @@ impl Operator {
     }
 }
 
-/// The number that an operator takes a value for; `None` if the value is missing.
+/// Converts an operand to a number; `None` if the value is missing.
 fn operand(value: &Value, grammar: Grammar) -> Result<Option<f64>> {
     match value.number() {
         None if matches!(value, Value::List(_)) => Err(Error("ERR Could not convert a list to a number".into())),

@@ -1,4 +1,4 @@
-//! GROUPBY. Partial groups can be merged in any order, with the same result.
+//! GROUPBY. Partial groups can be combined in any order, with the same result.
 
 use super::malformed;
 use super::row::{Budget, ColumnNo, Row, Value};
@@ -102,7 +102,7 @@ impl Groups {
         }
     }
 
-    /// Merges one encoded group.
+    /// Decodes one partial group, and combines it with the group that has the same values.
     pub fn absorb(&mut self, input: &mut ByteReader<'_>, budget: &mut Budget) -> Result<()> {
         self.wanted.clear();
         for _ in &self.grouping.columns {
@@ -163,7 +163,7 @@ impl Accumulator {
         Ok(())
     }
 
-    /// A list adds its elements.
+    /// Adds a value to the distinct set. A list is flattened into its elements.
     fn list(&mut self, value: &Value, budget: &mut Budget) -> Result<()> {
         for value in if let Value::List(all) = value { all } else { std::slice::from_ref(value) } {
             if value.exists() && !self.distinct.contains(value) {
@@ -193,7 +193,7 @@ impl Sum {
         }
     }
 
-    /// The nearest number, which does not depend on how the sum is divided into parts.
+    /// The correctly rounded sum, which does not depend on how it is divided into parts.
     fn rounded(&self) -> f64 {
         let mut parts = self.0.iter().rev();
         let (mut total, mut error) = (parts.next().copied().unwrap_or(0.0), 0.0);

@@ -1,4 +1,4 @@
-//! Makes rows of documents.
+//! Loads result rows from documents.
 
 use super::row::{Budget, ColumnNo, Row, Value};
 use super::source::{Origin, Source};
@@ -18,7 +18,7 @@ const STORED_COST: u64 = 300;
 pub(super) struct Loader<'a> {
     pub request: &'a Request,
     pub meter: &'a Meter,
-    /// For a compressed document.
+    /// Scratch space for decompressing a document.
     pub buffer: Vec<u8>,
 }
 

@@ -15,15 +15,15 @@ use larder_base::byte_reader::ByteReader;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 
-/// From this offset on, no page reads the content of the rows before it.
+/// The offset from which a page counts as deep, so that an extra round avoids loading the skipped rows' content.
 const DEEP_OFFSET: usize = 64;
 
-/// Partitions keep the content of a new cursor for this long, until its first page is fetched. Later they keep it this
-/// much longer than the cursor may be idle.
+/// How long partitions keep a new cursor's content until its first page is fetched, and the margin that they later add
+/// to the cursor's idle limit.
 const FIRST_KEEP_MS: u64 = 60_000;
 const KEEP_MARGIN_MS: u64 = 10_000;
 
-/// In each round, every partition answers once, in any order.
+/// The state of a search on the client's node. In each round, every partition answers once, in any order.
 pub struct Search {
     request: Arc<Request>,
     bytes_max: usize,
@@ -32,7 +32,7 @@ pub struct Search {
     statistics: Statistics,
     collector: Collector,
     cursor_id: u64,
-    /// Set while the content of its page is fetched.
+    /// The cursor, while the content of its page is being fetched.
     cursor: Option<Cursor>,
     /// Whether all partitions are asked for each wanted row, since its owner did not have it.
     asks_all: bool,
@@ -59,7 +59,7 @@ impl Search {
         Self { request, bytes_max, header, totals, statistics, collector, cursor_id, cursor: None, asks_all: false }
     }
 
-    /// For a cursor whose page is turned: writes that, or fetches its content first.
+    /// Continues a cursor after [`Cursor::turn_page`]: writes the page, or returns a search that fetches its content.
     pub fn resume(cursor: Cursor, bytes_max: usize, out: &mut ReplyBuffer) -> Result<Outcome> {
         if !cursor.has_snapshots {
             return cursor.write(bytes_max, out).map(Outcome::Finished);
@@ -79,13 +79,13 @@ impl Search {
         Self { header, ..Self::new(Arc::clone(&cursor.request), cursor.id, bytes_max) }
     }
 
-    /// The header for the next partition, which `owns` some keys. An earlier one of this round is as correct, but may
-    /// cause more work.
+    /// The header for the next partition; `owns` tests whether a key is in that partition. An earlier header of this
+    /// round is also correct, but may cause more work.
     pub fn header(&self, owns: &dyn Fn(&[u8]) -> bool) -> Vec<u8> {
         self.header.encode(&|key| self.asks_all || owns(key))
     }
 
-    /// Merges a partition's answer. After an error, the round must be restarted or given up.
+    /// Adds a partition's answer to the result. After an error, the round must be restarted or given up.
     pub fn absorb(&mut self, answer: Bytes) -> Result<()> {
         let input = &mut ByteReader::new(&answer);
         if input.byte() != Some(self.header.round as u8) {
@@ -97,7 +97,7 @@ impl Search {
             Round::Ranks | Round::Rows => self.collector.absorb(input)?,
             Round::Content => self.cursor.iter_mut().try_for_each(|it| it.absorb(input, &mut self.collector.budget))?,
         }
-        // Until k matches are known, those beyond the page still add to the total.
+        // Tighten the KNN distance limit only once k matches are known: until then, farther ones add to the total.
         if self.request.plan.nearest.is_some_and(|count| self.collector.total >= count as u64)
             && let Kept::Top(top) = &self.collector.kept
             && let Some(distance) = top.last().and_then(|row| row.get(0).number())
@@ -141,10 +141,10 @@ impl Search {
     fn end_content_round(&mut self) -> bool {
         let (Some(cursor), Some(lease)) = (&self.cursor, &mut self.header.cursor) else { return false };
         if cursor.lacks_content() && !self.asks_all {
-            // A key that has migrated since has left its old value behind.
+            // If a key has migrated since the search, its saved row is in the previous partition.
             self.asks_all = true;
         } else if lease.keep_ms > 0 && (cursor.lacks_content() || !cursor.has_more()) {
-            // The snapshots may keep rows that the client's node has dropped.
+            // The cursor is finished or lost. Release its snapshots, which may hold rows that this node has discarded.
             lease.keep_ms = 0;
         } else {
             return false;
@@ -200,9 +200,9 @@ impl Search {
     }
 }
 
-/// From the second page on, a round of its own finds the beginning of the page, and reads no content.
+/// For a deep page, a `Ranks` round first finds where the page begins, without loading content.
 fn first_round_of_rows(plan: &Plan) -> Round {
-    // KNN would scan its vectors twice.
+    // An extra round repeats a KNN scan, so there it pays only from `DEEP_OFFSET` on.
     let offset_min = |count| if plan.nearest.is_some() { DEEP_OFFSET } else { DEEP_OFFSET.min(count) };
     let is_deep = plan.window().is_some_and(|window| window.offset >= offset_min(window.count) && window.count > 0);
     if is_deep && plan.reads_content() { Round::Ranks } else { Round::Rows }

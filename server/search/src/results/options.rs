@@ -76,7 +76,7 @@ pub(super) struct Window {
 impl Window {
     pub const ALL: Self = Self { offset: 0, count: usize::MAX };
 
-    /// How many rows must be known to fill it.
+    /// The number of leading rows needed to fill the window.
     pub fn end(self) -> usize {
         if self.count == 0 { 0 } else { self.offset.saturating_add(self.count) }
     }

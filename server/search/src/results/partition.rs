@@ -14,7 +14,7 @@ use crate::Result;
 use crate::index::{Content, Inquiry, OpenSnapshot, Preparation, Progress, Reader, RowSaver, Snapshots};
 use std::sync::Arc;
 
-/// For each region, a cursor gets this much content at once. So a small one needs no snapshot.
+/// Bytes of cursor content for each region that are sent inline, so that a small cursor needs no snapshot.
 const INLINE_BYTES: usize = 16 << 10;
 /// Content up to this size takes no more memory than its digest would.
 const SMALL_CONTENT_BYTES: usize = 64;
@@ -29,17 +29,17 @@ pub enum Advance {
     /// [`Task::advance`] comes next.
     Reading,
     Answered,
-    /// Its snapshot is gone. The step must begin again.
+    /// The task's snapshot was dropped, so the step must restart.
     Lost,
 }
 
-/// What is left after the matches are found.
+/// The work that remains after the matches are found.
 enum Stage {
-    /// The rows of the snapshots from this one on.
+    /// Collecting rows, from the snapshot at this position on.
     Collecting(usize),
     /// For each snapshot, the positions of the collected rows that lack their content.
     Completing(Vec<Vec<usize>>),
-    /// The wanted rows from this one on.
+    /// Fetching a cursor's rows, from this position in the header's `wanted` on.
     Fetching(usize),
     Answered,
 }
@@ -48,7 +48,7 @@ pub struct Task {
     request: Arc<Request>,
     header: Header,
     bytes_max: usize,
-    /// Identifies what the shards remember for it.
+    /// Identifies this task's memos in the shards.
     owner: Arc<()>,
     preparation: Preparation,
     snapshots: Snapshots,
@@ -65,7 +65,7 @@ fn inquiry<'a>(request: &'a Request, header: &'a Header, owner: &'a Arc<()>) -> 
 }
 
 impl Request {
-    /// Does a whole [`Task`] under one hold. The reader's meter must have no limit.
+    /// Runs a whole [`Task`] without releasing the lock. The reader's meter must have no limit.
     pub fn answer(self: &Arc<Self>, header: &[u8], reader: &mut Reader<'_>, bytes_max: usize) -> Result<Vec<u8>> {
         let mut task = Task::new(Arc::clone(self), header, bytes_max)?;
         match task.begin(reader)? == Advance::Reading && task.advance(reader)? == Advance::Answered {
@@ -98,12 +98,12 @@ impl Task {
         })
     }
 
-    /// Whether it needs a built index. Rows of a cursor are read by their keys.
+    /// Whether the task needs a built index. A cursor's rows do not: they are read by key.
     pub fn needs_index(&self) -> bool {
         self.header.round != Round::Content
     }
 
-    /// Does a slice of what needs no consistent state.
+    /// Does one slice of the [`Preparation`].
     pub fn prepare(&mut self, reader: &mut Reader<'_>) -> Result<Progress> {
         if !self.needs_index() {
             return Ok(Progress::Ready);
@@ -172,7 +172,7 @@ impl Task {
         }
     }
 
-    /// It visits the later snapshots too, so that their saved rows do not pile up.
+    /// Collects rows from the snapshot at `start` on. Always drains the saved rows of later snapshots, to free memory.
     fn collect(&mut self, reader: &mut Reader<'_>, start: usize) -> Result<Option<Stage>> {
         let (plan, collector, meter) = (&self.request.plan, &mut self.collector, reader.meter);
         let (mut loader, mut row) = (Loader { request: &self.request, meter, buffer: Vec::new() }, Row::default());
@@ -258,7 +258,7 @@ impl Task {
         is_found
     }
 
-    /// Answers with the content of those wanted rows that are here, and are still or have been saved as they were.
+    /// Adds to the answer the content of each wanted row that is here, live or saved, and still matches its digest.
     fn fetch(&mut self, reader: &mut Reader<'_>, first: usize) -> Result<Stage> {
         let plan = &self.request.plan;
         let (Some(lease), Some(deferred)) = (self.header.cursor, plan.deferred_columns) else {
@@ -290,7 +290,7 @@ impl Task {
         100 * self.collector.len() as u64 + self.collector.budget.used() as u64 / 2
     }
 
-    /// Returns the work of encoding what [`super::Search::absorb`] takes.
+    /// Returns a closure that encodes the answer for [`super::Search::absorb`].
     pub fn take_answer(&mut self) -> impl FnOnce() -> Vec<u8> + Send + use<> {
         let collector = std::mem::replace(&mut self.collector, Collector::new(&self.request.plan.collection, None, 0));
         let (mut out, has_rows) =

@@ -25,8 +25,8 @@ pub(super) struct Plan {
     pub sources: Vec<Source>,
     /// How many columns are read for every match. The others are content, which only collected rows get.
     pub early_columns: usize,
-    /// For a cursor: the first of the columns that only the reply needs from the document. Partitions may keep them
-    /// until their rows are read.
+    /// For a cursor: the first of the document columns that only the reply needs. Partitions may keep these columns
+    /// until the client reads their rows.
     pub deferred_columns: Option<ColumnNo>,
     /// What partitions do before they collect a row.
     pub transforms: Vec<Transform>,
@@ -154,7 +154,7 @@ impl Plan {
     }
 }
 
-/// What a name stands for. It gets a column only when it is used, so a needless LOAD costs nothing.
+/// What a property name refers to. A column is allocated only on first use, so a needless LOAD costs nothing.
 #[derive(Clone, Copy)]
 enum Binding {
     Source(Source),
@@ -166,7 +166,7 @@ struct Planner<'a> {
     schema: &'a Schema,
     grammar: Grammar,
     plan: Plan,
-    /// What the reply would have at this point, in order.
+    /// The properties that the reply would have at this point of the pipeline, in order.
     properties: Vec<(Vec<u8>, Binding)>,
     /// The width of rows after the latest GROUPBY, which numbers columns anew.
     group_columns: usize,

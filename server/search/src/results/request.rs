@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many requests a thread remembers, and the length of the longest.
+/// Capacity of a thread's cache of parsed requests, and the maximum size of a cached request's arguments.
 const RECENT_MAX: usize = 8;
 const RECENT_BYTES_MAX: usize = 32 << 10;
 /// Accepted where no word is scored, because redis-py sends TFIDF with every aggregation.
@@ -47,7 +47,7 @@ struct Recent {
 }
 
 thread_local! {
-    /// The newest comes first. Each partition's step asks for the same request several times.
+    /// Cache of parsed requests, newest first. Each partition's step parses the same request several times.
     static RECENT: RefCell<Vec<Recent>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -30,7 +30,7 @@ impl Value {
         Self::Number(f64::from(u8::from(is_true)))
     }
 
-    /// The number that it is or spells.
+    /// The value as a number, parsing text if necessary.
     pub fn number(&self) -> Option<f64> {
         match self {
             Self::Number(number) => Some(*number),
@@ -52,7 +52,7 @@ impl Value {
         if let Self::Text(text) = self { text } else { &[] }
     }
 
-    /// A copy that replies do not leave out.
+    /// A clone in which `Missing` becomes `Null`, so that the reply includes it.
     pub fn or_null(&self) -> Self {
         if self.exists() { self.clone() } else { Self::Null }
     }
@@ -163,7 +163,8 @@ impl Row {
     }
 }
 
-/// The memory of one search in one place. A copy accounts for values that are dropped together with it.
+/// The memory budget of a search in one partition, or on the client's node. Temporary values are charged to a copy,
+/// which is then discarded.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     used: usize,

@@ -13,17 +13,17 @@ use larder_keyspace::collections::listpack::Text;
 pub(super) enum Source {
     Key,
     Score,
-    /// With the position of its clause in the query.
+    /// The distance from the vector clause at this position in the query.
     Distance(usize),
     /// The first value of a NUMERIC field, from the index.
     IndexedNumber(FieldNo),
-    /// The same from the document, for NOINDEX.
+    /// The first value of a NUMERIC field with NOINDEX, from the document.
     StoredNumber(FieldNo),
     /// The list of a document's tags in a field, from the index.
     Tags(FieldNo),
-    /// With the position of its selector in the plan.
+    /// A value from the document, with the position of its selector in the plan.
     Stored(usize, Purpose),
-    /// All names and values of the document as one text, each behind its length.
+    /// All names and values of the document in one buffer, each prefixed with its length.
     Everything,
     /// A name that selects nothing, or a column that a stage fills.
     Nothing,
@@ -48,14 +48,14 @@ impl Source {
 pub(super) struct Origin<'a, 'b> {
     pub schema: &'a Schema,
     pub selectors: &'a [Selector],
-    /// Unset if only the document is at hand.
+    /// The match in the index. `None` when a cursor fetches the document by key.
     pub found: Option<(&'a Matches<'b>, DocumentNo)>,
     /// Set if a source needs it.
     pub document: Option<Document<'a>>,
 }
 
 impl Origin<'_, '_> {
-    /// Takes the length of a text from the budget before it copies it.
+    /// Reads a value. Text is charged to the budget before it is copied.
     pub fn read(&self, source: Source, budget: &mut Budget) -> Result<Value> {
         let number = match (source, self.found, self.document) {
             (Source::Key, Some((matches, no)), _) => return copy(matches.key(no), budget),

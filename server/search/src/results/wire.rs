@@ -40,7 +40,7 @@ const LIST: u8 = 4;
 #[derive(Clone, Copy)]
 pub(super) struct CursorLease {
     pub id: u64,
-    /// For how long, unless another step follows.
+    /// How long to keep the content, unless a later step renews it.
     pub keep_ms: u64,
 }
 

@@ -68,7 +68,7 @@ pub struct Field {
     pub is_indexed: bool,
     pub indexes_missing: bool,
     pub indexes_empty: bool,
-    /// Only reported.
+    /// WITHSUFFIXTRIE. It has no effect, but FT.INFO reports it.
     pub has_suffix_trie: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Consecutive rows of a column: the unit that a write copies while a scan shares it.
+//! A block of consecutive rows of a column: the unit of copy-on-write between writes and scans.
 
 use super::quantize::{CHUNK, Codes, Header, Row, head_chunks};
 use super::sketch::{self, Center, GROUP_ROWS, Lanes};
@@ -31,7 +31,7 @@ impl Layout {
         }
     }
 
-    /// Including the padding.
+    /// The number of dimensions, including padding.
     pub fn dimensions(&self) -> usize {
         (self.head_chunks + self.tail_chunks) * CHUNK
     }

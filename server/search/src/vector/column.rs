@@ -11,7 +11,7 @@ use super::quantize::{Row, Scaled};
 use super::sketch::Mean;
 use crate::DocumentNo;
 
-/// After the center has moved, one block follows it for this many changes.
+/// After the center has moved, one block is recentered for every this many changes.
 const CHANGES_PER_RECENTERING: u64 = 32;
 
 /// A column's rows. A clone is a snapshot that takes constant time.

@@ -19,7 +19,7 @@ const NORM_MARGIN: f32 = 1.001;
 /// A vector whose sum of squares is in this range needs no scaling.
 pub(super) const UNSCALED_SQUARES: Range<f64> = 1e-100..1e100;
 
-/// The number of leading chunks that are stored apart.
+/// The number of leading chunks in a row's *head*, which is stored separately so that a scan can exit early.
 pub(super) fn head_chunks(chunks: usize) -> usize {
     chunks.div_ceil(3)
 }
@@ -67,8 +67,8 @@ impl Scaled {
     }
 }
 
-/// A fixed orthogonal map: pseudorandom signs, then the butterflies of a Hadamard transform. It keeps all distances,
-/// and spreads the dominant dimensions of some models, which would leave few levels of a byte to the others.
+/// A fixed orthogonal map: pseudorandom signs, then the butterflies of a Hadamard transform. It preserves distances,
+/// and spreads out the dominant dimensions of some embedding models, which would leave the others little precision.
 fn rotate(mut values: Vec<f32>) -> Vec<f32> {
     let mut random = 1u32;
     for lanes in values.as_chunks_mut::<8>().0 {

@@ -23,7 +23,7 @@ const EXACT_CANDIDATES_MAX: u64 = 1000;
 /// Neighbours that a scan finds beyond those wanted, so that a few can be removed before its result is used.
 const SPARE_NEIGHBOURS: usize = 3;
 const BATCH_ROWS: usize = 128;
-/// Batches are shorter behind sketches, since each one improves the cutoff for the next.
+/// Batch size when sketches preselect the rows. It is smaller, since each batch tightens the cutoff for the next.
 const SELECTED_BATCH_ROWS: usize = 16;
 const PREFETCHED_ROWS: usize = 8;
 
@@ -50,12 +50,12 @@ impl Scan {
         self.shortlist.advance(&self.rows, &self.probe, &self.candidates)
     }
 
-    /// The most originals that a search reads if nothing changes.
+    /// An upper bound on the original vectors that a search reads, if the column does not change.
     pub fn shortlisted(&self) -> u64 {
         self.shortlist.entries.iter().filter(|entry| entry.1 <= self.shortlist.cutoff.distance).count() as u64
     }
 
-    /// Offers its nearest rows to a cutoff that spans several columns.
+    /// Tightens a cutoff that spans several columns with the nearest rows of this scan.
     pub fn tighten(&self, cutoff: &mut Cutoff) {
         let own = &self.shortlist.cutoff;
         own.smallest.iter().for_each(|distance| cutoff.offer(distance.0));
@@ -85,7 +85,7 @@ impl PartialOrd for Distance {
     }
 }
 
-/// A limit that falls to the largest of the `count` smallest distances that it is offered.
+/// A running distance limit: the `count`-th smallest distance offered so far.
 #[derive(Debug)]
 pub struct Cutoff {
     pub distance: f64,
@@ -98,8 +98,8 @@ impl Cutoff {
         Self { distance, count, smallest: BinaryHeap::new() }
     }
 
-    /// For scans in turn. What sketches miss depends on the cutoff, and must be the same for every node and page. So
-    /// they ignore `distance_max`.
+    /// The first cutoff for consecutive scans. With sketches it ignores `distance_max`: the rows that sketches miss
+    /// depend on the cutoff, and must be the same for every node and page.
     pub fn initial(probe: &Probe, distance_max: f64) -> Self {
         Self::of(probe, if probe.has_sketches() { f64::INFINITY } else { distance_max })
     }
@@ -126,7 +126,7 @@ pub(super) struct Shortlist {
     pub cutoff: Cutoff,
     /// `None` at the end.
     pub next: Option<DocumentNo>,
-    /// From the sketches, for the blocks from `next` on, with the last block first. NaN for rows that are done.
+    /// Distance estimates from the sketches, for the blocks from `next` on, last block first. NaN for finished rows.
     estimates: Vec<f32>,
 }
 
@@ -200,7 +200,7 @@ impl Shortlist {
         count as u64 * block_cost + self.add_batch(rows, probe, &best)
     }
 
-    /// Passes the block that begins with `first`, and returns the rows whose estimates are within the cutoff.
+    /// Advances past the block that begins at `first`. Returns a bitmask of its rows with estimates within the cutoff.
     fn select(&mut self, rows: &Rows, first: DocumentNo) -> u128 {
         let next = first.checked_add(rows.layout.block_rows() as DocumentNo);
         self.next = next.filter(|&next| rows.layout.locate(next).0 < rows.blocks.len());
@@ -229,7 +229,7 @@ impl Shortlist {
     /// Prefetches one row at a time, since some CPUs drop the prefetches of a burst.
     fn add_scattered(&mut self, rows: &Rows, probe: &Probe, batch: &[DocumentNo]) {
         let (layout, needs_tails) = (rows.layout, matches!(probe.goal(), Goal::Nearest { .. }));
-        // A pass of its own lets the cache misses of the blocks overlap.
+        // A separate pass lets the cache misses on the blocks overlap.
         let mut found = SmallVec::<[_; BATCH_ROWS]>::new();
         for &document in batch {
             let Some((block, at)) = rows.find(document) else { continue };
@@ -257,7 +257,7 @@ impl Shortlist {
             let ahead = Some(at + PREFETCHED_ROWS).filter(|&ahead| is_whole_block && ahead < run.len());
             prefetch_whole(ahead.map_or(&[][..], |ahead| block.head(layout, ahead)));
             let Some(header) = block.header(at) else { continue };
-            // Both this and the bound of the tails' product are the Cauchy-Schwarz inequality.
+            // This error bound and the bound on the tails' product both follow from the Cauchy-Schwarz inequality.
             let error = header.error + probe.header.error * (1.0 + header.error);
             let scale = header.scale * probe.header.scale;
             let head = dot(simd, block.head(layout, at), probe_head);
@@ -282,7 +282,8 @@ impl Shortlist {
     }
 }
 
-/// Returns `None` if the scan does without sketches. It would read all of them, each group for the cost of a row.
+/// The `EF_RUNTIME` for a scan with sketches, or `None` for an exact scan. All sketches would be read, at the cost of
+/// one row for each group, so they pay only with more candidates than groups.
 pub(super) fn ef_runtime(rows: &Rows, probe: &Probe, candidates: &RoaringBitmap) -> Option<usize> {
     let Goal::Nearest { ef_runtime, .. } = probe.goal() else { return None };
     let groups = rows.blocks.len() * rows.layout.block_rows() / GROUP_ROWS;

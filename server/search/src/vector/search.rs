@@ -24,10 +24,11 @@ pub trait Originals {
 }
 
 impl Column {
-    /// Returns the candidates within the probe's radius, or the nearest with all ties of the last, by distance. None
-    /// is farther than `distance_max`.
+    /// Returns the candidates within the probe's radius, or the k nearest plus ties, sorted by distance. None is
+    /// farther than `distance_max`.
     ///
-    /// `earlier` only saves work, whatever has changed since. It saves none if several of its nearest are gone.
+    /// An `earlier` scan is only an optimization, and may be outdated. It saves nothing if several of its nearest
+    /// documents have been removed.
     pub fn search(
         &self,
         probe: &Probe,
@@ -68,7 +69,7 @@ impl Column {
         shortlist
     }
 
-    /// The candidates of which a scan knows nothing.
+    /// The candidates that a scan has not covered, or that were written after its snapshot.
     fn unseen(&self, scan: &Scan, candidates: &RoaringBitmap) -> RoaringBitmap {
         let mut unseen = self.rows.written_since(&scan.rows);
         if let (Some(next), Some(last)) = (scan.shortlist.next, candidates.max()) {
@@ -86,7 +87,7 @@ impl Column {
         distance_max: f64,
     ) -> Shortlist {
         let mut entries = &scan.shortlist.entries[..];
-        // A range is judged in chunks, and its scan has listed the documents in their order.
+        // A range query is evaluated in chunks. Its scan's entries are in document order, so search for this chunk's.
         if let (Goal::Within(_), Some(first), Some(last)) = (probe.goal(), candidates.min(), candidates.max()) {
             entries = &entries[entries.partition_point(|it| it.0 < first)..entries.partition_point(|it| it.0 <= last)];
         }

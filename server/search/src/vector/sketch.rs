@@ -15,7 +15,7 @@ use super::element::sum_pairs;
 use super::probe::Formula;
 use super::quantize::{CHUNK, Row, dot};
 
-/// Fewer bits than this exclude too few rows to pay.
+/// Minimum dimensions for sketches; with fewer, they prune too few rows to be worthwhile.
 pub(super) const DIMENSIONS_MIN: usize = 128;
 /// The sketches of this many rows are interleaved, one in each lane of a vector register.
 pub(super) const GROUP_ROWS: usize = 8;
@@ -128,7 +128,7 @@ impl Mean {
         Self { sums: vec![0.0; dimensions].into(), count: 0.0, center: vec![0.0; dimensions].into() }
     }
 
-    /// Includes the previous center, which blocks may still use.
+    /// The memory used, including the previous center, which blocks may still reference.
     pub fn bytes(&self) -> usize {
         if self.sums.is_empty() { 0 } else { size_of_val(&*self.sums) + 2 * (ARC_BYTES + size_of_val(&*self.center)) }
     }

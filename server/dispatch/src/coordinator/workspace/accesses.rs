@@ -1,7 +1,7 @@
-//! Gives reads of copied keys the effects that they have on one node: recency, and `keymiss` notifications.
+//! Gives reads in the scratch keyspace the side effects of ordinary reads: access times, and `keymiss` notifications.
 //!
-//! Which keys a script accesses is known only afterwards. So fetching them does not count, and the coordinator touches
-//! those that were read once the transaction has succeeded. Writes touch their keys when they are applied.
+//! Which keys a script accesses is known only afterwards. So a fetch does not count as an access, and the coordinator
+//! touches the keys that were read once the transaction has succeeded. Writes touch their keys when they are applied.
 
 use super::keys::Key;
 use super::{Call, Command, Run, Stop};
@@ -73,7 +73,7 @@ pub(super) fn note_copy(run: &mut Run<'_>, database: DatabaseNo, name: &Name) {
     }
 }
 
-/// Whether a copy was read. `None` if there is none, or it was written.
+/// Whether a key was read in the scratch keyspace. `None` if it is not there, or was written.
 fn was_read(run: &mut Run<'_>, name: &Name) -> Option<bool> {
     let (database, tick) = *run.accesses.copies.get(name).filter(|_| run.places.local.get(name) == Some(&false))?;
     Some(last_access(run, (database, &name.1)) != tick)
@@ -85,7 +85,7 @@ pub(super) fn note_idle_write(run: &mut Run<'_>, key: Key<'_>) {
     run.accesses.read_before_write.extend(name);
 }
 
-/// The reply to OBJECT IDLETIME or FREQ, if only the key's partition knows it. One round asks for all copies.
+/// The reply to OBJECT IDLETIME or FREQ, if only the key's partition knows it. One round asks for all fetched keys.
 pub(super) async fn report(run: &mut Run<'_>, call: Call<'_>, key: Key<'_>) -> Result<Option<Bytes>, Stop> {
     let Some(name) = run.name_of(key).filter(|name| was_read(run, name) == Some(false)) else { return Ok(None) };
     let mut known = run.accesses.reports.remove(call.spec.name).unwrap_or_default();

@@ -27,7 +27,7 @@ use larder_keyspace::Keyspace;
 use larder_protocol::{Flags, ReplyBuffer};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// The bookkeeping of a call.
+/// The fixed overhead of a call.
 const CALL_COST: Cost = 1000;
 
 /// The writes of a run.
@@ -40,7 +40,7 @@ pub(super) struct Writes {
     /// How many seeds were drawn.
     seeds: u64,
     programs: BTreeMap<PartitionId, BytesMut>,
-    /// Under whole locks: the same steps, on the databases as they were before the transaction.
+    /// Under partition locks: the same steps for dry runs, addressed to the databases before any SWAPDB or flush.
     previews: BTreeMap<PartitionId, BytesMut>,
     /// The keys that were changed by value and are not stored yet, with their encoded notifications, and their order.
     changed: HashMap<Name, Vec<Vec<u8>>>,
@@ -142,7 +142,7 @@ impl Run<'_> {
         mix(self.setup.seed ^ self.writes.seeds)
     }
 
-    /// Runs a call on the scratch keyspace, under the earliest conditions of its partitions.
+    /// Runs a call on the scratch keyspace, with the time and limits of the partition whose clock is earliest.
     pub(super) fn execute(
         &mut self,
         Call { spec, options, args }: Call<'_>,
@@ -172,7 +172,7 @@ impl Run<'_> {
         let mut out = ReplyBuffer::new(options.version);
         let ran = run_one(spec, handler, context, args, &mut out, self.setup.bytes_max);
         self.lookups += RunOutcome { changes: 0, ..ran };
-        // Short commands can make long values. Copies take more memory than their encoding.
+        // Short commands can create long values. The factor allows for values being larger in memory than encoded.
         let bytes_max = self.setup.bytes_max + 4 * self.inputs.bytes;
         if spec.flags.contains(Flags::DENYOOM)
             && self.setup.bytes_max != REPLY_BYTES_MAX
@@ -200,7 +200,7 @@ impl Run<'_> {
             return Ok(self.execute(call, &[partition], seed, None)?.0);
         }
         if keys.iter().any(|key| self.is_changed_by_value(*key)) {
-            // STORE has no notifications with fields.
+            // STORE cannot emit notifications that name hash fields, so such writes are recorded as commands.
             if !(self.setup.notifies && call.spec.family == Family::Hash) {
                 return self.call_by_value(call, keys);
             }

@@ -19,12 +19,12 @@ use std::ops::Range;
 /// How a command on several keys relates to commands on one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
-    /// It pops from the first key that is not empty.
+    /// The command pops from the first key that is not empty.
     FirstOf,
-    /// It moves an element from its first key to its second.
+    /// The command moves an element from its first key to its second.
     ListMove,
     SetMove,
-    /// It reads each stream.
+    /// The command reads each of its streams.
     Streams,
     Other,
 }
@@ -139,7 +139,7 @@ impl Run<'_> {
         }
     }
 
-    /// Lets one round answer those of these commands that are on large keys.
+    /// Fetches, in one round, the replies to the commands that are on large keys.
     async fn expect(&mut self, commands: &[Command]) -> Result<(), Stop> {
         self.run_ahead(&Vec::from_iter(commands.iter().map(Command::call)), false).await
     }
@@ -299,7 +299,7 @@ impl Run<'_> {
     }
 }
 
-/// Merges the replies to the fragments of a call.
+/// Combines the replies to the fragments of a call.
 pub(super) fn merged(fanout: Fanout, fragments: &[PartitionReply], call: Call<'_>) -> Bytes {
     let mut out = ReplyBuffer::new(call.options.version);
     if let Err(rejection) = merge(fanout, fragments, &mut out) {

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 const REPLIES_MAX: usize = 4;
 const PATTERNS_MAX: usize = 32;
 const PERIOD_MAX: usize = 12;
-/// A pattern's first batch of keys, and its largest.
+/// Minimum and maximum number of keys that are prefetched for a pattern in one round.
 const KEYS_MIN: usize = 16;
 const KEYS_MAX: usize = 4096;
 const KEY_BYTES_MAX: usize = 1024;
@@ -79,7 +79,8 @@ fn unpack(string: &Bytes) -> Vec<Bytes> {
     words.filter(|word| !word.is_empty()).map(|word| string.slice_ref(word)).collect()
 }
 
-/// A text, as one of those that a prefix and a suffix make of a list's strings, or without a list, of numbers.
+/// A position in a sequence of texts `prefix + variable + suffix`. The variable runs through the strings of `list` or,
+/// without a list, through the integers.
 #[derive(Clone)]
 struct Series {
     prefix: Vec<u8>,
@@ -118,7 +119,7 @@ fn position_in(list: Option<&List>, part: &[u8]) -> Option<i64> {
     }
 }
 
-/// Keys of one form that a script has lacked.
+/// A series of keys that the script had to fetch, and the keys predicted from it.
 struct Pattern {
     series: Series,
     stride: i64,
@@ -129,7 +130,7 @@ struct Pattern {
 /// How an argument changes from one pass of a loop to the next: along a series by a stride, or not at all.
 type Rule = Option<(Series, i64)>;
 
-/// What is known of a running script.
+/// Prediction state for a running script: its arguments, recent calls and replies, and key patterns.
 pub(super) struct Foresight {
     arguments: Arc<List>,
     replies: VecDeque<Arc<List>>,
@@ -175,7 +176,7 @@ impl Foresight {
         let spans = places.iter().flat_map(|start| places.iter().map(move |end| *start..*end));
         let mut spans: Vec<_> = spans.filter(|span| !span.is_empty()).collect();
         spans.sort_by_key(|span| std::cmp::Reverse(span.len()));
-        // A pattern keeps its list, although the replies within the loop have displaced it.
+        // Also search the lists of known patterns, which later replies may have displaced from `replies`.
         let kept = self.patterns.iter().rev().filter_map(|pattern| pattern.series.list.as_ref());
         let lists: Vec<&Arc<List>> = self.replies.iter().rev().chain(kept).chain([&self.arguments]).collect();
         let series = |span: &std::ops::Range<usize>, list: Option<&Arc<List>>| {
@@ -187,8 +188,8 @@ impl Foresight {
         listed.chain(spans.iter().filter_map(|span| series(span, None))).collect()
     }
 
-    /// The keys that the script will probably use after a missing one. A batch is three times as large as the used
-    /// part of the last one, so predictions that fail soon become rare.
+    /// Predicts the keys that the script uses after a missing one. A batch grows with the number of keys used from the
+    /// last batch, so wrong predictions soon become rare.
     pub fn next_keys(&mut self, (database, key): &Name, is_used: impl Fn(&Name) -> bool) -> Vec<Name> {
         let mut next = Vec::new();
         for series in self.series_of(key) {
@@ -201,7 +202,7 @@ impl Foresight {
             let is_same_list = last.series.list.as_ref().map(Arc::as_ptr) == series.list.as_ref().map(Arc::as_ptr);
             let step = if is_same_list { series.position - last.series.position } else { 0 };
             let stride = if last.stride == 0 { step } else { gcd(last.stride, step) * last.stride.signum() };
-            // Two neighbouring numbers are often no loop.
+            // Counters need more misses than lists, since two consecutive numbers are often a coincidence.
             let (misses, misses_min) = (last.misses + 1, if series.list.is_some() { 2 } else { 4 });
             let fresh = if misses >= misses_min && misses.is_power_of_two() { KEYS_MIN } else { 0 };
             let count = fresh + 3 * last.anticipated.iter().filter(|name| is_used(name)).count();
@@ -215,7 +216,7 @@ impl Foresight {
         next
     }
 
-    /// The rules for the arguments of the call at `at`, if it continues the two before it at this distance.
+    /// How each argument of the call at `at` changes, if the call repeats those one and two periods earlier.
     fn rules(&self, at: usize, period: usize) -> Option<Vec<Rule>> {
         let calls = [at.checked_sub(2 * period)?, at - period, at].map(|at| self.calls[at].call());
         let [first, second, last] = calls;

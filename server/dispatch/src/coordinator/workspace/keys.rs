@@ -15,7 +15,7 @@ use larder_engine::internal::transaction::program::any_step;
 use larder_engine::spec::key_positions::can_find_keys;
 use std::collections::{BTreeSet, HashMap};
 
-/// A call that lacks more keys than this is a batch already.
+/// Maximum missing keys of a call that triggers prediction. A call with more already fetches a batch.
 const ANTICIPATING_KEYS_MAX: usize = 4;
 /// Limits for the large values that are fetched for upcoming commands in one round.
 const WHOLE_AHEAD_COMMANDS: usize = 1024;
@@ -27,7 +27,7 @@ pub(super) type Key<'a> = (DatabaseNo, &'a [u8]);
 /// The keys that a run has used, by the databases in which they were before the transaction.
 #[derive(Default)]
 pub(super) struct Places {
-    /// Those in the scratch keyspace, and whether they may have changed.
+    /// The keys in the scratch keyspace, each with whether it may have changed.
     pub local: HashMap<Name, bool>,
     pub remote: HashMap<Name, Remote>,
     pub deadline: Option<UnixMs>,
@@ -104,11 +104,11 @@ impl Run<'_> {
             let exported = exported.clone();
             self.spend(exported.len() as Cost)?;
             self.scratch.select(database);
-            // Just before the calls, so that their accesses show.
+            // Set the access time just before `tick`, so that an access by a call is detectable.
             self.scratch.import(&name.1, &exported, Some(self.tick - 1)).ok_or(Stop::TooLarge)?;
             accesses::note_copy(self, database, &name);
         }
-        // The calls on it so far have run only in dry runs.
+        // Replay the earlier writes to this key, which have run only in dry runs.
         let writes = self.places.remote.remove(&name).map(|remote| remote.writes).unwrap_or_default();
         let (partition, mut result) = (self.partition_of(&name.1), Ok(()));
         any_step(&writes, |step, args| {
@@ -158,7 +158,7 @@ impl Run<'_> {
         large.into_iter().try_for_each(|(database, name)| self.admit(database, name))
     }
 
-    /// Leaves a loaded key to its partition for good, since a call needs its lease or token there.
+    /// Keeps a loaded key in its partition for the rest of the run, since a call needs its cache lease or token there.
     pub(super) fn pin(&mut self, key: Key<'_>) -> Result<(), Stop> {
         let (Some(name), partition) = (self.name_of(key), self.partition_of(key.1)) else { return Ok(()) };
         let remote = match self.places.local.remove(&name) {
@@ -167,7 +167,7 @@ impl Run<'_> {
                 self.databases.keys_outside.clear();
                 self.scratch.select(key.0);
                 self.scratch.remove(key.1);
-                // Its writes may have involved other keys.
+                // The key's writes may have involved other keys, so dry runs must replay the partition's whole program.
                 let written = if has_changed { self.writes_in(partition).len() } else { 0 };
                 self.charge(written)?;
                 Remote::after(&self.writes_in(partition)[..written])

@@ -53,7 +53,7 @@ use tokio::sync::{mpsc, oneshot};
 /// A scratch keyspace with more keys is not freed on a thread that serves connections.
 const FREED_KEYS_MAX: usize = 1024;
 
-/// What is the same in all runs.
+/// The inputs that stay the same when a workspace's commands are run again.
 pub(super) struct Setup {
     pub commands: Vec<Arc<Command>>,
     pub scripts: Arc<Scripts>,
@@ -153,9 +153,9 @@ impl Call<'_> {
 
 /// Why a run has not reached its end.
 pub(super) enum Stop {
-    /// It takes too long for a thread that serves connections.
+    /// The run takes too long for a thread that serves connections.
     NeedsThread,
-    /// It uses a whole database.
+    /// A command uses a whole database, and so needs partition locks.
     NeedsExclusive,
     TooLarge,
     /// The attempt has ended.
@@ -171,7 +171,7 @@ pub(super) struct Outcome {
     pub messages: BytesMut,
     pub lookups: RunOutcome,
     pub accesses: accesses::Accesses,
-    /// A time before which none of the keys expires that it has used.
+    /// A lower bound on the expiry times of the keys that the run has used.
     pub deadline: UnixMs,
     pub rounds: u64,
     /// The length of the values, dry runs, replies and programs that have travelled.
@@ -208,14 +208,14 @@ impl Inputs {
         supply.replies
     }
 
-    /// Makes the latest time of the partitions so far that of all calls, and returns it.
+    /// Fixes the time of all calls at the latest partition clock seen so far, and returns it.
     pub fn fix_time(&mut self) -> Option<UnixMs> {
         self.now = self.conditions.values().map(|conditions| conditions.now).max();
         self.now
     }
 }
 
-/// Where a run sends its demands.
+/// The channel on which a run sends its fetch requests.
 type Supplier = mpsc::UnboundedSender<(Demand, oneshot::Sender<Supply>)>;
 
 pub(super) struct Workspace {
@@ -337,7 +337,7 @@ impl Run<'_> {
         self.foresight = Some(Foresight::new(&self.setup.commands[self.position]));
         let result = self.answer_calls(&mut script).await;
         self.foresight = None;
-        // A script that was killed just now must not start again. Without an error reply, all is discarded.
+        // A script that was just killed must not restart. The empty reply makes the caller discard all writes.
         result.or_else(|stop| {
             script
                 .abort()
@@ -369,7 +369,7 @@ impl Run<'_> {
         }
     }
 
-    /// Waits for a round. Returns the replies of its dry runs.
+    /// Sends a fetch request, and waits for the result. Returns the replies of its dry runs.
     async fn demand(&mut self, demand: Demand) -> Result<BTreeMap<PartitionId, Vec<Bytes>>, Stop> {
         let (reply, supply) = oneshot::channel();
         self.inputs.dry_run_bytes += demand.dry_run_bytes();

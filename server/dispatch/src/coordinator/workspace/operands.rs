@@ -20,7 +20,7 @@ use larder_engine::{CommandSpec, Context};
 use larder_protocol::{ProtocolVersion, scan};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A large key, and the command that makes its stand-in. Without one, it is absent.
+/// A large key, and the command that creates its stand-in. Without a command, the key appears absent.
 type StandIn<'a> = (Key<'a>, Option<Command>);
 
 /// Which members of its sources a command looks at.
@@ -29,7 +29,7 @@ enum Members {
     All,
     OfSmallest,
     OfFirst,
-    /// Those that it stores, and that a command without a destination returns.
+    /// The members that the command stores, which its read-only variant returns.
     Selected,
 }
 
@@ -52,7 +52,7 @@ fn reads_of(Call { spec, args, .. }: Call<'_>) -> (Members, Vec<usize>) {
     (members, key_positions(spec.keys, args).filter(|at| *at < args.len()).filter(is_read).collect())
 }
 
-/// A command of the workspace's own, whose reply is in RESP2.
+/// An internal command of the workspace, whose reply is in RESP2.
 fn own<'a>(name: &'static str, key: Key<'a>, rest: impl IntoIterator<Item = &'a [u8]>) -> Command {
     let options = CommandOptions { version: ProtocolVersion::Resp2, database: key.0, ..CommandOptions::default() };
     Command::new(table::by_name(name), options, [name.as_bytes(), key.1].into_iter().chain(rest))
@@ -67,7 +67,7 @@ fn strings_of(reply: &Bytes) -> Vec<Bytes> {
     scan::elements(reply).into_iter().flatten().flatten().filter_map(string_of).map(|it| reply.slice_ref(it)).collect()
 }
 
-/// The command that returns the members which `call` stores, and a member that it needs besides.
+/// The read-only command that returns the members which `call` stores, and the center member of a GEO search, if any.
 fn selection<'a>(Call { spec, args, .. }: Call<'a>, source: Key<'a>) -> (Command, Option<&'a [u8]>) {
     let (name, options_at, mut center) = match spec.name {
         "zrangestore" => return (own("zrange", source, args.from(3).iter()), None),
@@ -108,7 +108,7 @@ impl Run<'_> {
         let bytes_min = driver.map_or(0, |key| self.bytes_of(key).saturating_mul(2)).max(ROUND_BYTES);
         // With wrong arguments, the derived commands might fail in another way.
         let may_project = members != Members::All && !is_error(&self.reply_if_absent(call));
-        // Scores are added in the order of their sets' sizes, which shows in a sum of three.
+        // Scores are summed in order of set size, which affects rounding with three or more sets.
         let mut sizes = BTreeMap::new();
         if may_project && matches!(call.spec.name, "zinter" | "zinterstore") && sources.len() > 2 {
             let asked = Vec::from_iter(is_source.iter().map(|key| own("zcard", *key, [])));
@@ -232,7 +232,7 @@ impl Run<'_> {
             _ => self.call_by_value(call, keys)?,
         };
         for (key, _) in stand_ins {
-            // The key exists, even if nothing stands in for it.
+            // The key exists even if it has no stand-in, so it is not a miss.
             self.accesses.misses.retain(|miss| (miss.database, &miss.key[..]) != key);
             if self.is_changed_by_value(key) {
                 self.databases.keys_outside.clear();
@@ -269,7 +269,7 @@ impl Run<'_> {
         Ok(strings_of(&reply))
     }
 
-    /// The command that makes a value with those of the `wanted` members that a large one has. `None` if it has none.
+    /// The command that creates a stand-in with the `wanted` members that a large value has. `None` if it has none.
     async fn projection(&mut self, key: Key<'_>, wanted: &[Bytes], of_sets: bool) -> Result<Option<Command>, Stop> {
         // Commands on sorted sets take sets, too.
         for is_set in [false, true].into_iter().skip(of_sets.into()) {
@@ -288,7 +288,7 @@ impl Run<'_> {
         Ok(Some(own("set", key, [&b"wrong type"[..]])))
     }
 
-    /// What must be known of a large value that is overwritten: its type, and then the blessing that outlives it.
+    /// The commands that read the type of a large destination, and its BLESS flag, which survives the overwrite.
     fn questions(key: Key<'_>) -> Vec<Command> {
         vec![own("type", key, []), blessing(&bless::GET, key, None)]
     }
@@ -304,7 +304,7 @@ impl Run<'_> {
         Ok(steps)
     }
 
-    /// The command that makes a small value of a large one's type. Where there is none, the value is fetched.
+    /// The command that creates a small value of the same type as a large one. Other types are fetched whole instead.
     async fn placeholder(&mut self, call: Call<'_>, key: Key<'_>) -> Result<Option<Command>, Stop> {
         let (name, words) = match &self.call_on_key(own("type", key, []).call()).await?[..] {
             b"+none\r\n" => return Ok(None),
@@ -342,7 +342,8 @@ fn claims_more_keys(call: Call<'_>) -> bool {
     call.spec.reads_by_pattern.is_some_and(|reads| reads(call.args))
 }
 
-/// Asks a set or sorted set for members. With one more at the end, it shows a wrong type even if there are none.
+/// The command that looks up `members` in a set or sorted set. An extra empty member keeps it valid for an empty list,
+/// so that it still detects a wrong type.
 fn probe(key: Key<'_>, members: &[Bytes], is_set: bool) -> Command {
     own(if is_set { "smismember" } else { "zmscore" }, key, members.iter().map(|it| &it[..]).chain([&[][..]]))
 }

@@ -1,7 +1,7 @@
-//! Calls on large values, which dry runs in their partitions answer.
+//! Calls on large values, which are answered by dry runs in their partitions.
 //!
-//! A dry run has to replay the earlier writes to its key. So each also runs the calls that are expected next, in
-//! batches that grow while they are right, and a value is fetched once its dry runs have cost more than a copy.
+//! A dry run has to replay the earlier writes to its key. So it also runs the calls predicted next, in batches that
+//! grow while the predictions hold. A value is fetched once its dry runs have cost more than fetching it would.
 
 use super::calls::only_key;
 use super::{Call, Run, Stop, is_error};
@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 /// A round costs about as much as fetching this many bytes.
 pub(super) const ROUND_BYTES: usize = 32 * 1024;
-/// And replaying a byte of writes as much as fetching this many.
+/// Replaying one byte of writes costs about as much as fetching this many bytes.
 const REPLAY_FACTOR: usize = 4;
-/// The first batch of calls that a script is expected to make, and of commands that follow in a transaction.
+/// Minimum number of calls to run ahead: of a script's predicted calls, and of a transaction's queued commands.
 const EXPECTED_CALLS_MIN: usize = 8;
 const QUEUED_CALLS_MIN: usize = 256;
 /// Limits for a batch of further calls: their number, and about the length of them or their replies.
@@ -29,13 +29,13 @@ const BYTES_AHEAD_MAX: usize = 4 * 1024 * 1024;
 /// A key that stays in its partition.
 #[derive(Default)]
 pub(super) struct Remote {
-    /// Whether it is never fetched.
+    /// Whether the key must never be fetched.
     pub is_pinned: bool,
     /// Whether `writes` are those of its whole partition, so that no other key can share its dry runs.
     runs_alone: bool,
-    /// The program that brings it to its present state.
+    /// The program that brings the key to its present state.
     pub writes: BytesMut,
-    /// Whether those may have removed it.
+    /// Whether `writes` may have removed the key.
     pub may_be_gone: bool,
     calls: u64,
     /// The replies to the calls that are expected next, with the hashes of those calls.
@@ -169,7 +169,7 @@ impl Run<'_> {
             for ((name, hash, is_certain), reply) in
                 asked.into_iter().zip(replies.remove(&partition).unwrap_or_default())
             {
-                // The replies before it may have used up the limit, so an error may not be the true reply.
+                // Earlier replies may have used up the size limit, so the error of a predicted call is not trusted.
                 if is_error(&reply) && !is_certain {
                     counts.remove(&name);
                 } else if counts.contains_key(&name) {

@@ -22,7 +22,7 @@ impl ScratchPool {
         })
     }
 
-    /// Keeps a small keyspace, if it is empty without the keys `names`.
+    /// Removes the keys `names`, and returns the keyspace to the pool if it is then empty and small.
     pub fn give_back<'a>(&self, mut scratch: Keyspace, names: impl ExactSizeIterator<Item = &'a Name>) {
         if scratch.regions() > 1 || names.len() > KEYS_MAX {
             return;

@@ -21,7 +21,7 @@ use send_wrapper::SendWrapper;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-/// As much as a thread has. Only the pages that are used take memory.
+/// The size of a script's stack, the same as a thread's. Only the pages that are used take memory.
 const STACK_BYTES: usize = 2 << 20;
 const SPARE_STACKS_MAX: usize = 32;
 
@@ -32,7 +32,7 @@ thread_local! {
 /// Why a script is suspended.
 pub(super) enum Suspension {
     Call(Arc<Command>),
-    /// Its estimated cost so far is this.
+    /// The script reports its estimated cost so far.
     Spent(Cost),
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Ended {
     pub is_killed: bool,
 }
 
-/// It is resumed with the reply to its call. `None` aborts the script.
+/// A script's coroutine. It is resumed with the reply to its call, or with `None` to abort it.
 type Stackful = Coroutine<Option<Bytes>, Suspension, Ended, DefaultStack>;
 
 /// A script that has not ended. Dropping it aborts it.
@@ -72,7 +72,7 @@ impl Script {
     /// Ends the script by an error, since the interpreter's C frames cannot be unwound. `None` if it had ended.
     pub fn abort(&mut self) -> Option<Ended> {
         let coroutine = self.0.as_mut().filter(|coroutine| coroutine.valid() && !coroutine.done())?;
-        // From now on it is not suspended again.
+        // An aborted script never suspends again, so this runs it to its end.
         coroutine.resume(None).as_return()
     }
 }
@@ -82,7 +82,7 @@ impl Drop for Script {
         self.abort();
         let coroutine = match self.0.take() {
             Some(coroutine) if coroutine.valid() => coroutine.take(),
-            // Only a process that ends drops tasks on other threads.
+            // Tasks are dropped on another thread only at process exit, so leaking the coroutine is harmless.
             elsewhere => return std::mem::forget(elsewhere),
         };
         let stack = coroutine.into_stack();

@@ -35,7 +35,7 @@ struct ScanPage {
     partition: PartitionId,
     /// A hash of the database and the options.
     options: u64,
-    /// The positions that it covers. An `end` of 0 is that of the partition.
+    /// The range of scan positions that the page covers. An `end` of 0 means the end of the partition.
     start: u64,
     end: u64,
     /// In order, with their positions.
@@ -122,7 +122,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The replies of partitions to a read, each after the given length of its writes.
+    /// Runs a read in each listed partition, as a dry run after replaying the given number of bytes of its writes.
     pub(super) async fn read_partitions(
         &mut self,
         call: Call<'_>,

@@ -60,7 +60,7 @@ impl Generator {
         }
     }
 
-    /// It makes some documents compressible, and some large.
+    /// Filler that makes some documents compressible, and some large.
     pub fn padding(&mut self) -> String {
         "x".repeat(if self.one_in(12) { larder_json::INLINE_BYTES_MAX } else { self.pick(&[1, 60, 60, 400]) })
     }

@@ -19,7 +19,7 @@ fn totals(replica: &Replica) -> Totals {
     sum
 }
 
-/// With all fields indexed.
+/// A replica with documents, and with all fields indexed.
 fn filled() -> Replica {
     let mut replica = Replica::new(0, 1, 2_000);
     replica.fill();
@@ -38,7 +38,7 @@ fn memory_returns_when_documents_go() {
             it.invalidate(b"");
             it.settle();
         },
-        // The keys go before the index has seen to their invalidation.
+        // The keys are removed before the index has processed their invalidation.
         |it| {
             it.invalidate(b"");
             it.keys.iter().for_each(|key| _ = it.keyspace.remove(key.as_bytes()));
@@ -125,7 +125,7 @@ fn inquiry<'a>(owner: &'a Arc<()>, query: &'a Query) -> Inquiry<'a> {
     Inquiry { owner, query, counts_words: false, statistics: None, distance_max: f64::INFINITY }
 }
 
-/// As in a script.
+/// Counts the matches without releasing the lock, as a script does.
 fn count(replica: &mut Replica, record: &IndexRecord, text: &str) -> crate::Result<u64> {
     let found = replica.reader(record, &meter(u64::MAX)).find(inquiry(&Arc::default(), &parse(record, text)), None)?;
     Ok(found.unwrap().matches)

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-/// How often the runs have met what they are meant to test.
+/// How often the runs have reached each case that they are meant to cover.
 #[derive(Debug, Default)]
 struct Coverage {
     hits: usize,
@@ -40,7 +40,7 @@ fn query(search: &Search, record: &IndexRecord) -> Query {
     Query::new(search.filter.clone(), vectors, search.nearest().map(|_| search.vectors.len() - 1))
 }
 
-/// Keeps the rows that it saves, each with the model's view of its document. A snapshot gets only the position.
+/// Stores each saved row with the model's view of its document. The snapshot gets only the row's position.
 struct Saver {
     nearest: Option<usize>,
     saved: Mutex<Vec<(Hit, String)>>,
@@ -139,7 +139,7 @@ impl Trial<'_> {
 
     /// Reads each match twice, with changes in between. `None` if a snapshot is lost.
     fn read(&mut self, snapshots: &Snapshots, saver: &Saver) -> Option<Vec<(Hit, String)>> {
-        // Under a savepoint, a search belongs to a script, and has one hold.
+        // Under a savepoint, a search is part of a script, so no write can interleave.
         let change: fn(&mut Self) = if self.replica.has_savepoint { |_| {} } else { Self::change };
         let mut all = Vec::new();
         for position in 0..snapshots.count() {

@@ -40,7 +40,7 @@ pub struct Replica {
     pub used: BTreeSet<(u64, FieldNo)>,
     pub unused_bytes_max: usize,
     pub used_bytes_max: usize,
-    /// The changes that take shards away from their database.
+    /// Number of changes that have dropped shards or moved them to another database.
     pub upheavals: u64,
     pub has_savepoint: bool,
     compressor: Arc<Compressor>,
@@ -119,7 +119,7 @@ impl Replica {
         }
     }
 
-    /// Has a TEXT field indexed or dropped, or does background work.
+    /// Randomly adds or drops a TEXT index, or runs maintenance.
     fn tend(&mut self) {
         let (id, field) = (self.indexes[self.random.below(3)].id, self.random.pick(&[TITLE, BODY]));
         match self.random.below(40) {
