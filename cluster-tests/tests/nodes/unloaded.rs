@@ -1,6 +1,6 @@
 //! Data that a node has and does not load is named in its log and in the status of every node.
 
-use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, run_larder, wait_until};
 use std::fs;
 use std::time::Duration;
 
@@ -53,6 +53,10 @@ fn keys_beyond_a_lowered_number_of_databases_are_named() {
     assert_eq!(client.words("REPLCONF rdb-only 1").unwrap().text(), "OK");
     let refused = client.words("SYNC").unwrap();
     assert!(format!("{refused:?}").contains("database 7 has keys that cannot be read"), "{refused:?}");
+    let (file, address) = (cluster[0].data_dir().join("export.rdb"), cluster[0].address().to_string());
+    let export = run_larder(&["export", file.to_str().unwrap(), "--node", &address]).unwrap();
+    let said = String::from_utf8_lossy(&export.stderr);
+    assert!(export.status.code() == Some(1) && said.contains("--databases 8") && !file.exists(), "{said}");
 }
 
 #[test]

@@ -140,13 +140,13 @@ fn affinity() -> Command {
 }
 
 fn keys() -> Command {
-    operator("keys").about("Merge all keys into one partition, or split them again over all nodes").arg(
+    operator("keys").about("Choose single-partition mode or sharded mode").arg(
         Arg::new("PLACE").required(true).value_parser([
             PossibleValue::new("auto")
-                .help("Merge them when commands or load call for it, if there are no more nodes than replicas"),
-            PossibleValue::new("together").help("Merge them now"),
+                .help("Switch by commands and load, if there are no more nodes than replicas"),
+            PossibleValue::new("together").help("Single-partition mode: keep all keys in one partition"),
             PossibleValue::new("spread")
-                .help("Spread them over all nodes; commands on several partitions work, but are slower"),
+                .help("Sharded mode: divide the keys among all nodes; commands on several partitions are slower"),
         ]),
     )
 }

@@ -19,6 +19,8 @@ fn writes_at_the_target_outlast_the_return_of_the_source() {
     assert_ends(Mirror::begin(source, target, &[]).wait_exit(), 1, "larder promote");
     let dry_run = Mirror::spawn(source, &["export", &url, "--replace", "--dry-run"]);
     assert_ends(dry_run.wait_exit(), 0, "would delete 1 of the 41 keys");
+    run(source, "ACL SETUSER default -exists");
+    assert_ends(Mirror::spawn(source, &["export", &url, "--replace", "--dry-run"]).wait_exit(), 1, "NOPERM");
     node.kill();
     assert_ends(Mirror::spawn(source, &["promote", &url]).wait_exit(), 0, "is the primary now");
     assert_eq!([run(target, "GET order").text(), run(target, "GET key:1").text()], ["1", "later"]);

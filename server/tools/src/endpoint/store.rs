@@ -110,6 +110,10 @@ impl Store for Endpoint {
     async fn has(&mut self, keys: &[Key]) -> Result<Vec<bool>> {
         let replies =
             self.pipeline(&Vec::from_iter(keys.iter().map(|key| (key.clone(), command!["EXISTS", key.name])))).await?;
+        // Other errors mean that the server lacks the key's database, and so the key.
+        if let Some(denial) = replies.iter().filter_map(|it| it.as_ref().err()).find(|it| it.starts_with("NOPERM")) {
+            return Err(self.refusal(denial));
+        }
         Ok(replies.iter().map(|reply| *reply == Ok(Value::Integer(1))).collect())
     }
 

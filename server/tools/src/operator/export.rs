@@ -4,7 +4,7 @@ use super::output::{open_pipe, summarize};
 use super::signals::Signals;
 use super::url::without_password;
 use super::{Progress, Remote, mirror};
-use crate::backup::{ClusterClient, dump_keys, dump_libraries};
+use crate::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
 use crate::report_warning;
 use crate::{ExitError, Outcome, failed, indexes, misconfigured};
 use clap::ArgMatches;
@@ -18,7 +18,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 /// Runs the command.
-pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
+pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let path = matches.get_one::<String>("FILE").map_or("", String::as_str);
     if path.contains("://") {
         return mirror::export(remote, matches, path).await;
@@ -42,7 +42,7 @@ fn check_arguments(matches: &ArgMatches, path: &str) -> Outcome {
     Ok(())
 }
 
-async fn to_file(remote: &Remote, matches: &ArgMatches, path: &str) -> Outcome {
+async fn to_file(remote: &mut Remote, matches: &ArgMatches, path: &str) -> Outcome {
     // A pipe needs a temporary file: the header has the lowest RDB version that fits, which is known only at the end.
     let pipe = open_pipe(Path::new(path))?;
     let spool = pipe.as_ref().map(|_| tempfile::tempdir()).transpose().map_err(failed)?;
@@ -51,6 +51,11 @@ async fn to_file(remote: &Remote, matches: &ArgMatches, path: &str) -> Outcome {
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
     let on_progress = |count, total| progress.show_bar("writing", count, total, format_args!("{count} keys"));
     let mut client = ClusterClient::connect(&remote.server()).await?;
+    // An export also works for a user who may not read the status or the settings.
+    if let (Ok(status), Ok(databases)) = (remote.status().await, client.number_setting("databases").await) {
+        check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
+            .map_err(failed)?;
+    }
     let indexes = indexes::list(&mut client).await?;
     let left_out = Vec::from_iter(indexes.all.iter().map(ToString::to_string).chain(indexes.unlisted));
     let writing = write_file(&mut client, &file, reads, on_progress);

@@ -1,6 +1,6 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove`, `upgrade` and `acknowledge`: they call
-//! subcommands of LARDER and show progress. `events`, `check`, `cordon`, `import`, `export`, `promote` (in `standby`),
-//! `backup`, `restore` and `follow` (in `postgres`) have files of their own.
+//! subcommands of LARDER and show progress. Each of the other commands has a module of its own; `promote` is in
+//! `standby`, `compare` in `comparison`, and `follow` in `postgres`.
 
 pub mod address;
 mod affinity;
@@ -78,7 +78,7 @@ pub fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "keys" => keys(&mut remote, matches.get_one::<String>("PLACE").map_or("", String::as_str)).await,
             "import" => import::run(&remote, matches).await,
             "follow" => postgres::run(&remote, matches).await,
-            "export" => export::run(&remote, matches).await,
+            "export" => export::run(&mut remote, matches).await,
             "compare" => comparison::run(&mut remote, matches).await,
             "promote" => standby::run(&mut remote, matches).await,
             "backup" => backup::run(&mut remote, matches).await,

@@ -19,7 +19,8 @@ pub(super) struct Signals {
     hangup: Option<Signal>,
 }
 
-/// Whether SIGHUP would end the process. Under `nohup` it does not, and a handler would undo that.
+/// Whether SIGHUP is known to end the process. Under `nohup` it does not, and a handler would undo that. Without
+/// `/proc`, the disposition is unknown, and is left as it is.
 fn heeds_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
