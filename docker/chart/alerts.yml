@@ -1,4 +1,5 @@
 # Prometheus alerting rules: list this file under `rule_files`. See docs/operating/monitoring.md.
+# docs/operating/troubleshooting.md has an entry for each alert.
 #
 # A node that comes back at another address begins new series. So a condition of the whole cluster is aggregated over
 # its nodes, and a counter counts from its first sample.

@@ -114,7 +114,7 @@ prometheusRule:
   enabled: false
   labels: {}
 
-# A CronJob that writes backups to a volume. See docs/operating/kubernetes-backups.md.
+# A CronJob that writes backups to a volume. See docs/reference/helm-chart.md.
 backup:
   enabled: false
   schedule: "0 3 * * *"
@@ -138,7 +138,7 @@ restore:
   # Raise it to load the same file again.
   attempt: 1
 
-# A pod that keeps another server current: larder export URL --follow. See docs/operating/kubernetes-mirror.md.
+# A pod that keeps another server current: larder export URL --follow. See docs/reference/helm-chart.md.
 mirror:
   # redis://[USER:@]HOST[:PORT], or rediss:// for TLS. Empty: no mirror.
   url: ""

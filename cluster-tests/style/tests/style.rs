@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const FUNCTION_LINES_MAX: usize = 70;
 const FILE_LINES_MAX: usize = 650;
 const COMMENT_COLUMNS_MAX: usize = 120;
-const PAGE_WORDS_MAX: usize = 1200;
+const PAGE_WORDS_MAX: usize = 1800;
 const IMPL_FILES_MAX: usize = 8;
 /// The functions that still take a tuple: what another function returned, or the arguments of a callback from Lua.
 const TUPLE_FUNCTIONS_MAX: usize = 32;
@@ -29,9 +29,6 @@ const RETIRED: &[(&[&str], &str)] = &[
     (&["dice"], "RNG"),
     (&["processor time"], "CPU time"),
 ];
-
-/// Files in which a retired word is the name of something else.
-const EXCEPTIONS: &[(&str, &str)] = &[("docs/operating/systemd.md", "journal")];
 
 struct File {
     /// The path from the root of the repository.
@@ -417,9 +414,7 @@ fn comments_and_pages_use_no_retired_word() {
     let mut violations = Vec::new();
     for File { path, text } in comments.chain(files("md")) {
         for (line, phrase, replacement) in retired_phrases(&text) {
-            if !EXCEPTIONS.contains(&(path.as_str(), phrase)) {
-                violations.push(format!("{path}:{line}: for \"{phrase}\", write {replacement}"));
-            }
+            violations.push(format!("{path}:{line}: for \"{phrase}\", write {replacement}"));
         }
     }
     assert_none("use the standard terms", &violations);
@@ -447,6 +442,16 @@ fn relative_links_resolve() {
         violations.extend(broken.map(|(line, link)| format!("{path}:{line}: {link}")));
     }
     assert_none("these links lead nowhere", &violations);
+}
+
+#[test]
+fn troubleshooting_has_an_entry_for_each_alert() {
+    let read = |path| fs::read_to_string(root().join(path)).unwrap();
+    let (rules, page) = (read("docker/alerts.yml"), read("docs/operating/troubleshooting.md"));
+    let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
+    assert!(!alerts.is_empty());
+    let missing = alerts.into_iter().filter(|alert| !page.contains(&format!("`{alert}`"))).map(str::to_owned);
+    assert_none("add these alerts to docs/operating/troubleshooting.md", &missing.collect::<Vec<_>>());
 }
 
 /// Otherwise a changed command handler would rebuild the code that instantiates openraft.

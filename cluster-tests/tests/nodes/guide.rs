@@ -1,17 +1,14 @@
-//! Runs the `sh` blocks of the tutorial, the migration guide and `docs/operating`, exactly as they are written.
+//! Runs the `sh` blocks of the tutorial, Connecting, the migration guide and `docs/operating`, as they are written.
 
 use cluster_tests::process::{larder_binary, leave_out};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 /// Pages of `docs/operating` whose commands cannot run in a test, with the reason.
-const NOT_HERE: [(&str, &str); 6] = [
+const NOT_HERE: [(&str, &str); 3] = [
     ("docker.md", "no Docker here; the test `docker` runs what the files say"),
     ("install.md", "builds and installs the program"),
     ("kubernetes.md", "no Kubernetes here; the test `docker` runs what the files say"),
-    ("kubernetes-backups.md", "no Kubernetes here; `just test-chart` runs the Jobs"),
-    ("kubernetes-mirror.md", "no Kubernetes here; `just test-chart` runs the pod"),
-    ("systemd.md", "needs systemd, and installs a package"),
 ];
 
 /// The commands of a page, by section.
@@ -45,7 +42,7 @@ fn scripts(docs: &Path) -> Vec<(String, String)> {
         assert!(pages.iter().any(|page| page.ends_with(name)), "{name} no longer exists");
         pages.retain(|page| !page.ends_with(name));
     }
-    pages.extend(["from-redis.md", "import.md"].map(|page| docs.join("migrating").join(page)));
+    pages.extend(["migrating/from-redis.md", "migrating/import.md", "clients/connecting.md"].map(|page| docs.join(page)));
     let mut scripts = Vec::new();
     for page in pages {
         scripts.extend(sections(&std::fs::read_to_string(page).unwrap()));

@@ -89,7 +89,7 @@ fn risk(limit: u64, maxmemory: u64, is_confined: bool) -> Option<String> {
     Some(format!("{problem}. {}", sizing_advice(limit)))
 }
 
-/// Names the largest `maxmemory` that meets the sizing rule of `docs/operating/resource-limits.md` under this limit.
+/// Names the largest `maxmemory` that meets the sizing rule of `docs/operating/capacity.md` under this limit.
 fn sizing_advice(limit: u64) -> String {
     let rule = format!("a node needs 1.25 * maxmemory + {RESERVE_MIB} MiB");
     match (limit >> 20).saturating_sub(RESERVE_MIB) * 4 / 5 {

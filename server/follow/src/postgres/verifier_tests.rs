@@ -197,7 +197,7 @@ impl Chain {
         verifier.verify_server_cert(self.server(), self.intermediates(), &HOST.try_into().unwrap(), &[], now).is_ok()
     }
 
-    /// Whether `docs/operating/postgres-connections.md` lists this verdict as a difference from psql.
+    /// Whether `docs/internals/postgres.md` lists this verdict as a difference from psql.
     fn may_differ(&self, is_accepted: bool) -> bool {
         use Oddity::*;
         if is_accepted {
