@@ -65,7 +65,7 @@ pub struct Partition {
     /// The group, for [`Partition::followers`].
     replicas: RwLock<Option<Weak<dyn Followers>>>,
     /// Whether this node has a group for the partition.
-    grouped: AtomicBool,
+    pub(super) grouped: AtomicBool,
     /// Whether the role was [`Role::Absent`] at the last release of the lock.
     absent: AtomicBool,
     /// Whether this node is loading the partition from its checkpoint.

@@ -166,6 +166,7 @@ impl Partition {
     pub(crate) async fn merge_or_split(self: &Arc<Self>, entry: &Entry, map_epoch: PartitionMapEpoch) -> bool {
         let Some(all) = self.siblings() else { return false };
         let has_left = |sibling: &Arc<Self>| sibling.is_unassigned.load(Ordering::Relaxed);
+        let mut wait = None;
         while !self.is_alone() {
             match self.try_merge_or_split(&all, Some(entry), map_epoch) {
                 MergeOutcome::Done => return true,
@@ -177,7 +178,10 @@ impl Partition {
                 {
                     break;
                 }
-                MergeOutcome::NotReady => self.sleep(PAUSE).await,
+                MergeOutcome::NotReady => {
+                    wait.get_or_insert_with(|| self.footprint.await_sibling());
+                    self.sleep(PAUSE).await;
+                }
             }
         }
         false
@@ -356,6 +360,23 @@ mod tests {
             table[receiver].install(&meta, Keyspace::of_shape(HashSeed([1; 16]), shape), 0, None).await;
             assert!(token.load(Ordering::Acquire), "{extent:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_waits_for_its_sibling_reports_no_items() {
+        let (table, epoch) = (merged(), PartitionMapEpoch(2));
+        set_applied(&table[1], 8);
+        table[1].grouped.store(true, Ordering::Relaxed);
+        assert_eq!(table[1].footprint.reported_index(), 8);
+        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 9 };
+        let entry = Entry { log_id, payload: Payload::Blank };
+        let mut splitting = std::pin::pin!(table[1].merge_or_split(&entry, epoch));
+        assert!(futures::poll!(&mut splitting).is_pending());
+        assert_eq!(table[1].footprint.reported_index(), 0);
+        assert!(table[0].merge_or_split_now(None, epoch));
+        assert!(splitting.await);
+        set_applied(&table[1], 9);
+        assert_eq!(table[1].footprint.reported_index(), 9);
     }
 
     #[test]

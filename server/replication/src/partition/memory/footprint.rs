@@ -4,7 +4,7 @@ use crate::partition::{PartitionState, Role};
 use larder_base::ids::NodeNo;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 /// For how many entries the size of the data is remembered.
 const HISTORY: usize = 64;
@@ -28,6 +28,8 @@ pub(crate) struct Footprint {
     /// The map epoch of the data, and the last entry before it changed. A merge or split precedes its entry.
     map_epoch: AtomicU64,
     reshaped_after: AtomicU64,
+    /// Whether a merge or split entry waits for a sibling partition, so that no later entry can be applied.
+    awaits_sibling: AtomicBool,
     /// The group's log updates this counter.
     pub log_bytes: Arc<AtomicUsize>,
     /// The size at which the log is compacted, unless another replica needs it.
@@ -41,6 +43,15 @@ pub(crate) struct Footprint {
     pub followers: Mutex<Vec<NodeNo>>,
     /// Recent indexes, each with the size of the data just before the next entry.
     history: Mutex<Vec<(u64, usize)>>,
+}
+
+/// See [`Footprint::await_sibling`].
+pub(crate) struct SiblingWait<'a>(&'a Footprint);
+
+impl Drop for SiblingWait<'_> {
+    fn drop(&mut self) {
+        self.0.awaits_sibling.store(false, Relaxed);
+    }
 }
 
 impl Footprint {
@@ -137,6 +148,18 @@ impl Footprint {
     /// The last entry that the items contain, if they are comparable with those of other replicas.
     pub fn settled_index(&self) -> Option<u64> {
         Some(self.index.load(Relaxed)).filter(|index| ![NO_ITEMS, UNSETTLED].contains(index))
+    }
+
+    /// The index that other nodes are told. A leader hands over to no replica that reports `NO_ITEMS`.
+    pub fn reported_index(&self) -> u64 {
+        self.settled_index().filter(|_| !self.awaits_sibling.load(Relaxed)).unwrap_or(NO_ITEMS)
+    }
+
+    /// Reports the replica as one without items, until the result is dropped. Its log may be complete, but as a leader
+    /// it could serve nothing while it waits, which may last as long as the sibling's snapshot.
+    pub fn await_sibling(&self) -> SiblingWait<'_> {
+        self.awaits_sibling.store(true, Relaxed);
+        SiblingWait(self)
     }
 
     /// The size of the data after this entry, if it is a recent one.

@@ -256,7 +256,7 @@ impl MemoryBudget {
         let describe = |partition: &Arc<Partition>| {
             let is_unseen = receiver.as_ref().is_some_and(|peer| !peer.holds(partition.id()));
             let oldest = is_unseen.then(|| partition.oldest_access()).flatten().unwrap_or(0);
-            let index = partition.footprint.settled_index().unwrap_or(NO_ITEMS);
+            let index = partition.footprint.reported_index();
             ReportedReplica { partition: partition.id(), index, bytes: partition.footprint.data_bytes(), oldest }
         };
         let held = || self.partitions.iter().filter(|it| !it.is_absent() || it.is_loading());
