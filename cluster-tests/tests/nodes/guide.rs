@@ -42,7 +42,9 @@ fn scripts(docs: &Path) -> Vec<(String, String)> {
         assert!(pages.iter().any(|page| page.ends_with(name)), "{name} no longer exists");
         pages.retain(|page| !page.ends_with(name));
     }
-    pages.extend(["migrating/from-redis.md", "migrating/import.md", "clients/connecting.md"].map(|page| docs.join(page)));
+    pages.extend(
+        ["migrating/from-redis.md", "migrating/import.md", "clients/connecting.md"].map(|page| docs.join(page)),
+    );
     let mut scripts = Vec::new();
     for page in pages {
         scripts.extend(sections(&std::fs::read_to_string(page).unwrap()));

@@ -142,8 +142,7 @@ fn affinity() -> Command {
 fn keys() -> Command {
     operator("keys").about("Choose single-partition mode or sharded mode").arg(
         Arg::new("PLACE").required(true).value_parser([
-            PossibleValue::new("auto")
-                .help("Switch by commands and load, if there are no more nodes than replicas"),
+            PossibleValue::new("auto").help("Switch by commands and load, if there are no more nodes than replicas"),
             PossibleValue::new("together").help("Single-partition mode: keep all keys in one partition"),
             PossibleValue::new("spread")
                 .help("Sharded mode: divide the keys among all nodes; commands on several partitions are slower"),

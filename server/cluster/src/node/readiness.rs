@@ -69,8 +69,8 @@ impl ClusterNode {
             && let Some(no) = self.stopped(state)
         {
             return Err(format!(
-                "node {} was stopped and is not back. Until it is, or was removed since it will not come, the cluster could not \
-                 bear the loss of another one",
+                "node {} was stopped and is not back, so the cluster could not bear the loss of another one: start that \
+                 node, or remove it",
                 self.member.label(no)
             ));
         }

@@ -32,7 +32,7 @@ impl Status {
 
     pub(super) fn finishing_advice(&self) -> String {
         match self.has_majority() {
-            true => format!(": {} ends that, as an hour does", self.command("upgrade --finish")),
+            true => format!(". {} ends the upgrade; so does an hour's wait", self.command("upgrade --finish")),
             false => String::new(),
         }
     }

@@ -558,5 +558,6 @@ mod tests {
         assert!(!shown.contains("holds no keys"), "{shown}");
         let shown = Status::new(&topology, ClusterStatus { spreads_soon: true, ..cluster(true) }).to_string();
         assert!(!shown.contains("holds no keys") && !shown.contains("keys spread"), "{shown}");
+        assert!(shown.contains("rebalancing begins"), "{shown}");
     }
 }

@@ -19,7 +19,7 @@ impl Status {
         let old: Vec<&str> = members().filter(|node| level_of(node) < target).map(|node| &*node.client).collect();
         Some(match old.is_empty() {
             true => {
-                format!("all nodes are upgraded, and the version before may still come back{}", self.finishing_advice())
+                format!("all nodes are upgraded, and can still be rolled back{}", self.finishing_advice())
             }
             false => format!("an upgrade is under way: older versions run at {}", old.join(", ")),
         })
@@ -118,6 +118,7 @@ impl Status {
                 Some(seconds) => format!("a crash of all nodes would return to the state of {} ago", time(seconds)),
                 None => "a crash of all nodes would lose all keys".to_owned(),
             }))
+            .chain(self.spreads_soon.then(|| "rebalancing begins once the cluster has changed to sharded mode".into()))
             .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
             .collect()
     }
