@@ -11,6 +11,7 @@
 use super::apply::is_next;
 use super::entry::{Entry, Payload};
 use super::guarded::{Partition, PartitionGuard};
+use super::memory::footprint::SiblingWait;
 use super::role::Role;
 use super::sub_batch::Refusal;
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -166,7 +167,7 @@ impl Partition {
     pub(crate) async fn merge_or_split(self: &Arc<Self>, entry: &Entry, map_epoch: PartitionMapEpoch) -> bool {
         let Some(all) = self.siblings() else { return false };
         let has_left = |sibling: &Arc<Self>| sibling.is_unassigned.load(Ordering::Relaxed);
-        let mut wait = None;
+        let wait = SiblingWait(&self.footprint);
         while !self.is_alone() {
             match self.try_merge_or_split(&all, Some(entry), map_epoch) {
                 MergeOutcome::Done => return true,
@@ -179,7 +180,7 @@ impl Partition {
                     break;
                 }
                 MergeOutcome::NotReady => {
-                    wait.get_or_insert_with(|| self.footprint.await_sibling());
+                    wait.extend(PAUSE);
                     self.sleep(PAUSE).await;
                 }
             }

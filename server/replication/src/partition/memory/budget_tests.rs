@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::partition::memory::compat::FreeMemory;
+use crate::partition::memory::footprint::SiblingWait;
 use crate::partition::memory::report::{MemoryReport, ReportedReplica};
 use crate::partition::memory::wait::{HOPELESS_NS, MemoryWait, OVERDRAW_NS, PATIENCE_NS, TIMEOUT_NS, Verdict};
 use crate::partition::{Partition, Role};
@@ -284,5 +285,22 @@ fn spare_bytes_never_exceed_the_room_and_stay_close_to_it() {
         let room = budget.room().unwrap();
         let exact = room.free.saturating_sub_unsigned(room.reserve).max(0) as usize;
         assert!((exact.saturating_sub(2 * MIB)..=exact).contains(&budget.spare_bytes()), "{index}: {room:?}");
+    }
+}
+
+#[test]
+fn a_wait_for_a_sibling_is_reported_with_and_without_a_limit() {
+    for limit in [0, 100] {
+        let (waiting, other) = (Leader::new(limit, 1), Leader::new(limit, 1));
+        let lacks_items = |now_ns| {
+            other.budget.note_report(FOLLOWER, waiting.budget.report_to(NodeNo(1), now_ns).unwrap(), now_ns);
+            other.budget.reported_index(FOLLOWER, PartitionId(0), now_ns) == Some(0)
+        };
+        assert!(!lacks_items(0));
+        let wait = SiblingWait(&waiting.partition.footprint);
+        wait.extend(std::time::Duration::from_millis(1));
+        assert!(lacks_items(HOUR_NS), "{limit}");
+        drop(wait);
+        assert!(!lacks_items(2 * HOUR_NS));
     }
 }

@@ -4,7 +4,8 @@ use crate::partition::{PartitionState, Role};
 use larder_base::ids::NodeNo;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 /// For how many entries the size of the data is remembered.
 const HISTORY: usize = 64;
@@ -28,8 +29,8 @@ pub(crate) struct Footprint {
     /// The map epoch of the data, and the last entry before it changed. A merge or split precedes its entry.
     map_epoch: AtomicU64,
     reshaped_after: AtomicU64,
-    /// Whether a merge or split entry waits for a sibling partition, so that no later entry can be applied.
-    awaits_sibling: AtomicBool,
+    /// For how long a merge or split entry has waited for a sibling partition; 0 if none waits.
+    sibling_wait_ms: AtomicU64,
     /// The group's log updates this counter.
     pub log_bytes: Arc<AtomicUsize>,
     /// The size at which the log is compacted, unless another replica needs it.
@@ -45,12 +46,19 @@ pub(crate) struct Footprint {
     history: Mutex<Vec<(u64, usize)>>,
 }
 
-/// See [`Footprint::await_sibling`].
-pub(crate) struct SiblingWait<'a>(&'a Footprint);
+/// The wait of a merge or split entry for a sibling partition, which may last as long as that one's snapshot. The
+/// replica's log may be complete meanwhile, but as a leader it could serve nothing.
+pub(crate) struct SiblingWait<'a>(pub &'a Footprint);
+
+impl SiblingWait<'_> {
+    pub fn extend(&self, time: Duration) {
+        self.0.sibling_wait_ms.fetch_add(time.as_millis() as u64, Relaxed);
+    }
+}
 
 impl Drop for SiblingWait<'_> {
     fn drop(&mut self) {
-        self.0.awaits_sibling.store(false, Relaxed);
+        self.0.sibling_wait_ms.store(0, Relaxed);
     }
 }
 
@@ -152,14 +160,12 @@ impl Footprint {
 
     /// The index that other nodes are told. A leader hands over to no replica that reports `NO_ITEMS`.
     pub fn reported_index(&self) -> u64 {
-        self.settled_index().filter(|_| !self.awaits_sibling.load(Relaxed)).unwrap_or(NO_ITEMS)
+        self.settled_index().filter(|_| self.sibling_wait().is_zero()).unwrap_or(NO_ITEMS)
     }
 
-    /// Reports the replica as one without items, until the result is dropped. Its log may be complete, but as a leader
-    /// it could serve nothing while it waits, which may last as long as the sibling's snapshot.
-    pub fn await_sibling(&self) -> SiblingWait<'_> {
-        self.awaits_sibling.store(true, Relaxed);
-        SiblingWait(self)
+    /// The length of the present [`SiblingWait`], or zero.
+    pub fn sibling_wait(&self) -> Duration {
+        Duration::from_millis(self.sibling_wait_ms.load(Relaxed))
     }
 
     /// The size of the data after this entry, if it is a recent one.

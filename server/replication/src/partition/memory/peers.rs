@@ -248,7 +248,10 @@ impl MemoryBudget {
             told.insert(node, (now_ns, demand));
         }
         if !self.knows_limits() {
-            return Some(MemoryReport::default());
+            let waiting = self.partitions.iter().filter(|it| !it.footprint.sibling_wait().is_zero());
+            let replicas =
+                waiting.map(|it| ReportedReplica { partition: it.id(), index: NO_ITEMS, bytes: 0, oldest: 0 });
+            return Some(MemoryReport { replicas: replicas.collect(), ..MemoryReport::default() });
         }
         let (account, allowed) = (self.account(), self.allowed_bytes());
         let is_full = account.charged() + 2 * account.reserve() + demand > allowed;

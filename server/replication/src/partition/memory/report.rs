@@ -22,7 +22,7 @@ pub(crate) struct MemoryReport {
     pub is_exhausted: bool,
     /// Whether `replicas` is a guess, for a node of version 0.4. Not sent.
     pub is_inferred: bool,
-    /// In the order of their partitions. Empty if the node knows of no limit anywhere.
+    /// In the order of their partitions. If the node knows of no limit anywhere, only those that wait for a sibling.
     pub replicas: Vec<ReportedReplica>,
 }
 

@@ -51,6 +51,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::{AsyncRuntime, Instant, ServerState};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -61,6 +62,9 @@ use tokio::sync::{Notify, Semaphore, SetOnce};
 const QUORUM_ACK_AGE_MAX: Duration = Duration::from_secs(5);
 /// Consecutive checks, about 25 ms apart, that must find the leader cut off before it gives up.
 const CUT_OFF_CHECKS: u32 = 20;
+/// A leader whose merge or split entry has waited this long for a sibling partition hands over. An ordinary switch of
+/// mode takes milliseconds.
+const SIBLING_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// How groups are timed. Failover takes about `election_ms.1` plus a random part of the range.
 #[derive(Debug, Clone, Copy)]
@@ -352,6 +356,10 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.log.record_commit();
         if self.host.lacks_disk_space(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
             self.hand_over_avoiding(&self.host.full_disks.nodes()).await;
+        }
+        if self.leads() && self.partition.footprint.sibling_wait() >= SIBLING_WAIT_MAX {
+            let group = Arc::clone(self);
+            drop(RT::spawn(async move { group.give_way(&BTreeSet::new()).await }));
         }
         self.compact_log().await;
     }
