@@ -168,9 +168,10 @@ impl Maintenance {
         self.room(short, now_ns).shortfall()
     }
 
-    fn urgent_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
+    /// See [`Room::next_eviction`].
+    fn next_eviction(&self, short: Shortage<'_>, under_way: usize, now_ns: u64) -> (usize, bool) {
         let overdue = if let Shortage::Database(..) = short { 0 } else { self.budget.overdue_bytes(now_ns) };
-        self.room(short, now_ns).urgent(overdue)
+        self.room(short, now_ns).next_eviction(under_way, overdue)
     }
 
     /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
@@ -197,8 +198,7 @@ impl Maintenance {
         let mut expected = 0;
         let mut weights = self.weights(lot, short);
         loop {
-            let now_ns = (self.env.boot_ns)();
-            let missing = self.shortfall_bytes(short, now_ns).saturating_sub(expected);
+            let (missing, urgent) = self.next_eviction(short, expected, (self.env.boot_ns)());
             let total: usize = weights.iter().sum();
             match (missing, total) {
                 (0, _) => return if pending { EvictionProgress::Pending } else { EvictionProgress::Done },
@@ -211,7 +211,6 @@ impl Maintenance {
                 }
                 _ => {}
             }
-            let urgent = self.urgent_bytes(short, now_ns) > expected;
             let mut chosen = random_below(total, self.rng_seed.fetch_add(1, Ordering::Relaxed));
             let index = weights.iter().position(|weight| {
                 let here = chosen < *weight;
@@ -289,11 +288,10 @@ impl Maintenance {
         let (mut proposed, mut pending) = (0, false);
         loop {
             let now_ns = (self.env.boot_ns)();
-            let missing = self.shortfall_bytes(short, now_ns).saturating_sub(proposed);
+            let (missing, urgent) = self.next_eviction(short, proposed, now_ns);
             if missing == 0 {
                 return if pending { EvictionProgress::Pending } else { EvictionProgress::Done };
             }
-            let urgent = self.urgent_bytes(short, now_ns) > proposed;
             let wanted = missing.max(EVICTED_MIN_BYTES);
             // Examine twice each partition's average part of the bytes wanted. A partition with more victims is
             // examined again in the next round.

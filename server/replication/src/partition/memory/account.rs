@@ -75,7 +75,7 @@ pub(crate) struct Room {
     pub reserve: usize,
     /// What the largest waiting entry needs.
     pub demand: usize,
-    /// What has to go because the limit was lowered. Writes do not wait for that.
+    /// What has to go because the limit was lowered, or fragmentation has grown. Writes do not wait for that.
     pub surplus: usize,
 }
 
@@ -87,9 +87,13 @@ impl Room {
         (wanted + self.surplus).saturating_sub_signed(self.free)
     }
 
-    /// The part of that for which any leader evicts, regardless of the order.
-    pub fn urgent(&self, overdue_demand: usize) -> usize {
-        Self { reserve: self.reserve / 2, demand: overdue_demand, surplus: 0, ..*self }.shortfall()
+    /// How much to evict beyond the bytes that are `under_way`, and whether that is urgent: then any leader evicts,
+    /// regardless of the order. An urgent eviction leaves out the surplus, which no write waits for.
+    pub fn next_eviction(&self, under_way: usize, overdue_demand: usize) -> (usize, bool) {
+        let critical = Self { reserve: self.reserve / 2, demand: overdue_demand, surplus: 0, ..*self };
+        let is_urgent = critical.shortfall() > under_way;
+        let wanted = Self { surplus: if is_urgent { 0 } else { self.surplus }, ..*self };
+        (wanted.shortfall().saturating_sub(under_way), is_urgent)
     }
 
     pub fn fits(&self, bytes: usize) -> bool {
@@ -177,20 +181,23 @@ mod tests {
 
     #[test]
     fn eviction_restores_the_reserve_or_fits_the_largest_entry() {
-        for (free, demand, surplus, shortfall, urgent) in [
-            (100, 0, 0, 0, 0),
-            (70, 0, 0, 30, 0),
-            (70, 40, 0, 30, 0),
-            (10, 0, 0, 90, 40),
-            (-500, 0, 0, 600, 550),
-            (100, 1000, 0, 950, 0),
-            (100, 0, 5000, 5000, 0),
+        for (free, demand, surplus, bytes, is_urgent) in [
+            (100, 0, 0, 0, false),
+            (70, 0, 0, 30, false),
+            (70, 40, 0, 30, false),
+            (10, 0, 0, 90, true),
+            (-500, 0, 0, 600, true),
+            (100, 1000, 0, 950, false),
+            (100, 0, 5000, 5000, false),
+            (10, 0, 5000, 90, true),
         ] {
             let room = Room { free, reserve: 100, demand, surplus };
-            assert_eq!((room.shortfall(), room.urgent(0)), (shortfall, urgent), "{room:?}");
+            assert_eq!(room.next_eviction(0, 0), (bytes, is_urgent), "{room:?}");
             assert_eq!(room.fits(70), free >= 70);
         }
-        assert_eq!(Room { free: 100, reserve: 100, ..Room::default() }.urgent(1000), 925);
+        let room = Room { free: 10, reserve: 100, demand: 1000, surplus: 5000 };
+        assert_eq!(room.next_eviction(40, 0), (6000, false), "half of the reserve is about to be free");
+        assert_eq!(room.next_eviction(40, 1000), (1000, true), "the entry is overdue");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! need no memory) go ahead of it. Eviction keeps a reserve free. An entry that needs more registers a [`Demand`],
 //! which is also reported to the leaders of the other replicas on this node.
 //!
-//! A limit that is set below current usage takes effect gradually: see [`Ceiling`].
+//! A limit that is set below current usage takes effect gradually, and so does fragmentation: see [`Ceiling`].
 
 use super::account::{Account, Room, WorkingKind, WorkingMemory, reserve_of};
 use super::ceiling::{Ceiling, next_step};
@@ -131,17 +131,18 @@ impl MemoryBudget {
     /// Sets the limit; 0 means none. If more is in use and the policy allows evictions, the surplus is evicted in
     /// slices.
     pub fn set_limit_bytes(&self, bytes: usize) {
-        let before = self.limit_bytes.swap(bytes, Ordering::Relaxed);
-        let is_lowered = bytes != 0 && (before == 0 || bytes < before);
-        if is_lowered {
-            let used = if self.may_be_freed() { self.charged_bytes() + self.reserve_bytes() } else { 0 };
-            self.ceiling.set(used);
+        let before = self.limit_bytes();
+        // The ceiling comes first. A report of the new limit without it would make the whole surplus urgent.
+        if bytes != 0 && (before == 0 || bytes < before) {
+            let account = self.account_under(bytes);
+            self.ceiling.set(if account.evicts { account.charged() + account.reserve() } else { 0 });
         }
+        self.limit_bytes.store(bytes, Ordering::Release);
     }
 
     /// The limit; 0 where there is none.
     pub fn limit_bytes(&self) -> usize {
-        self.limit_bytes.load(Ordering::Relaxed)
+        self.limit_bytes.load(Ordering::Acquire)
     }
 
     /// The effective limit: the configured one, or more while a surplus is being evicted.
@@ -218,8 +219,15 @@ impl MemoryBudget {
             () => account.share,
         };
         let working = self.fragmentation.working_bytes(uncharged, account.share);
-        let is_large = self.fragmentation.record(resident.saturating_sub(working), self.allowed_bytes(), bytes_max);
-        if self.fragmentation.bytes() > before {
+        let (resident, allowed) = (resident.saturating_sub(working), self.allowed_bytes());
+        // While a surplus is being evicted, resident memory trails the data, and says nothing about fragmentation.
+        if self.surplus_bytes() > 0 {
+            return resident > allowed;
+        }
+        let is_large = self.fragmentation.record(resident, allowed, bytes_max);
+        if let Some(grown @ 1..) = self.fragmentation.bytes().checked_sub(before) {
+            let displaced = Account { lasting: account.lasting + grown, ..account }.charged() - account.charged();
+            self.ceiling.set(allowed.saturating_add(displaced));
             self.request_eviction();
         }
         is_large
@@ -227,7 +235,12 @@ impl MemoryBudget {
 
     #[inline]
     pub(super) fn account(&self) -> Account {
-        let (limit, load) = (self.limit_bytes(), |bytes: &AtomicUsize| bytes.load(Ordering::Relaxed));
+        self.account_under(self.limit_bytes())
+    }
+
+    #[inline]
+    fn account_under(&self, limit: usize) -> Account {
+        let load = |bytes: &AtomicUsize| bytes.load(Ordering::Relaxed);
         let has_minimum = limit != 0 && !self.is_scaled_down.load(Ordering::Relaxed);
         let mut account = Account {
             limit,
