@@ -235,8 +235,11 @@ fn notes(
         notes.push(format!("{} has no room for what it gets, and {what} then", node.client));
     }
     for (_, node) in nodes.iter().filter(|(no, _)| Some(**no) != newcomer && !stats.contains_key(no)) {
-        let wait =
-            if node.replicas_then > node.replicas { ", and the replicas assigned to it have to wait" } else { "" };
+        let wait = match node.replicas_then > node.replicas {
+            true => ", and the replicas assigned to it have to wait",
+            false if newcomer.is_some() => ", and the new node may get no replica until it is back or was removed",
+            false => "",
+        };
         notes.push(format!("{} does not answer, so its memory is not known{wait}", node.client));
     }
     // Replicas on unreachable nodes add no redundancy.
@@ -298,6 +301,14 @@ pub(crate) mod tests {
         let join = |bytes| plan(&state, &stats, &Change::Join { memory_bytes: Some(bytes), zone: None }, None).unwrap();
         assert!(join(1000).has_memory);
         assert!(!join(1).has_memory && join(1).notes[0].contains("too small for a single replica"), "{}", join(1));
+    }
+
+    #[test]
+    fn a_join_names_the_node_that_it_may_wait_for() {
+        let (state, mut stats) = cluster(3);
+        stats.remove(&NodeNo(2));
+        let join = plan(&state, &stats, &Change::Join { memory_bytes: None, zone: None }, None).unwrap();
+        assert!(join.notes.iter().any(|note| note.ends_with("until it is back or was removed")), "{join}");
     }
 
     #[test]

@@ -55,6 +55,12 @@ async fn to_file(remote: &mut Remote, matches: &ArgMatches, path: &str) -> Outco
     if let (Ok(status), Ok(databases)) = (remote.status().await, client.number_setting("databases").await) {
         check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
             .map_err(failed)?;
+    } else {
+        report_warning(
+            "keys in databases beyond the setting `databases` would be left out unnoticed: the check for them needs \
+             LARDER STATUS and CONFIG GET"
+                .to_owned(),
+        );
     }
     let indexes = indexes::list(&mut client).await?;
     let left_out = Vec::from_iter(indexes.all.iter().map(ToString::to_string).chain(indexes.unlisted));
