@@ -219,15 +219,18 @@ impl MemoryBudget {
             () => account.share,
         };
         let working = self.fragmentation.working_bytes(uncharged, account.share);
-        let (resident, allowed) = (resident.saturating_sub(working), self.allowed_bytes());
-        // While a surplus is being evicted, resident memory trails the data, and says nothing about fragmentation.
-        if self.surplus_bytes() > 0 {
+        let (resident, allowed, surplus) =
+            (resident.saturating_sub(working), self.allowed_bytes(), self.surplus_bytes());
+        if self.fragmentation.awaits(surplus) {
             return resident > allowed;
         }
         let is_large = self.fragmentation.record(resident, allowed, bytes_max);
         if let Some(grown @ 1..) = self.fragmentation.bytes().checked_sub(before) {
-            let displaced = Account { lasting: account.lasting + grown, ..account }.charged() - account.charged();
-            self.ceiling.set(allowed.saturating_add(displaced));
+            // If the last step is still a surplus, eviction does not keep up. Writes then wait for this one.
+            if surplus == 0 {
+                let displaced = Account { lasting: account.lasting + grown, ..account }.charged() - account.charged();
+                self.ceiling.set(allowed.saturating_add(displaced));
+            }
             self.request_eviction();
         }
         is_large

@@ -190,13 +190,15 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
 #[test]
 fn fragmentation_is_evicted_for_as_a_surplus_one_step_at_a_time() {
     let Leader { partition, budget, .. } = Leader::new(256, 248);
-    let measure = || (0..100).for_each(|_| assert!(budget.record_resident_bytes(300 * MIB)));
+    let measure = |times| (0..times).for_each(|_| assert!(budget.record_resident_bytes(300 * MIB)));
     for step in 1..=3 {
-        measure();
+        measure(20);
         assert_eq!((budget.surplus_bytes(), budget.free_bytes() as usize), (4 * MIB, 8 * MIB), "step {step}");
         partition.footprint.set(1, (248 - 4 * step) * MIB);
         assert!(!budget.lower_ceiling());
     }
+    measure(100);
+    assert_eq!((budget.surplus_bytes(), budget.free_bytes()), (4 * MIB, 0), "writes wait if eviction stalls");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! A temporary memory limit, used after the limit was set below current usage, or fragmentation has grown. If the new
 //! limit applied at once, all writes would wait for the whole surplus, and leaders would evict it out of LRU order.
 //!
-//! The ceiling starts just above current usage. Maintenance lowers it step by step and evicts the surplus. It never
-//! rises, so concurrent writes evict as much as they allocate, and usage falls regardless of load.
+//! The ceiling starts just above current usage. Maintenance lowers it step by step and evicts the surplus. Writes never
+//! raise it, so they evict as much as they allocate.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 

@@ -12,6 +12,8 @@ const SLACK_BYTES_MIN: usize = 2 * 1024 * 1024;
 const STEP_DIVISOR: usize = 64;
 /// Consecutive measurements that may show an excess before it counts. The allocator returns memory within four.
 const TOO_LARGE_MAX: usize = 6;
+/// The measurements that are skipped for a surplus that does not shrink, as under writes that outrun eviction.
+const STALLED_MAX: usize = 25;
 /// The measurements after a large search in which no excess counts: at least a second.
 const SEARCH_MEASUREMENTS: usize = 100;
 /// What searches may leave behind beyond the share. The fixed part of a container's headroom has room for it.
@@ -22,6 +24,9 @@ pub(super) struct Fragmentation {
     bytes: AtomicUsize,
     /// How many measurements in a row found too much resident memory.
     too_large: AtomicUsize,
+    /// The surplus at the last measurement, and how many in a row found it unchanged.
+    surplus: AtomicUsize,
+    stalled: AtomicUsize,
     /// How many more measurements may include the rows of a large search, which no account has.
     excused: AtomicUsize,
     /// The most working memory that searches have held. Its small blocks share pages with those that stay.
@@ -46,6 +51,13 @@ impl Fragmentation {
     /// behind belongs to that, and displaces no key.
     pub fn working_bytes(&self, held: usize, share: usize) -> usize {
         held.max((2 * self.search_peak.load(Relaxed)).min(share + SEARCH_RESIDUE_MAX))
+    }
+
+    /// Whether to skip a measurement, since a surplus is being evicted: resident memory then trails the data.
+    pub fn awaits(&self, surplus: usize) -> bool {
+        let stalled = if self.surplus.swap(surplus, Relaxed) == surplus { self.stalled.load(Relaxed) + 1 } else { 0 };
+        self.stalled.store(stalled, Relaxed);
+        surplus > 0 && stalled < STALLED_MAX
     }
 
     /// Takes a measurement, and counts at most `bytes_max` from now on. Returns true if freed memory should be
