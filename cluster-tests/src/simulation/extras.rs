@@ -48,6 +48,12 @@ impl Stream {
         self.0.random_range(0..end.max(1))
     }
 
+    /// A value that does not compress. It has no `!`, which would mark a poison (`panics`).
+    pub fn random_value(&mut self, bytes: usize) -> Vec<u8> {
+        let random = (0..bytes / 8).flat_map(|_| self.below(u64::MAX).to_le_bytes());
+        random.map(|byte| if byte == b'!' { b'?' } else { byte }).collect()
+    }
+
     /// Waits for a random time of up to `ms_max`.
     pub async fn pause(&mut self, ms_max: u64) {
         sleep(ms(self.below(ms_max + 1))).await;

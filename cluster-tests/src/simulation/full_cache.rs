@@ -67,7 +67,7 @@ impl<'a> Writer<'a> {
         let mut lines: Vec<_> = self.nodes.iter().map(|node| node.connect(PORT)).collect();
         for turn in (0..bytes / VALUE_BYTES).take_while(|_| !self.cluster.load_is_over()) {
             let key = KeyKind::Protected.key((3 << 40) + self.stream.below(1 << 32));
-            let value = Vec::from_iter((0..VALUE_BYTES / 8).flat_map(|_| self.stream.below(u64::MAX).to_le_bytes()));
+            let value = self.stream.random_value(VALUE_BYTES);
             let (set, at) = ([b"SET", key.as_bytes(), &value, b"EX", b"99999999"], turn % lines.len());
             match ask(self.cluster, &mut lines[at], &[&set], LATENCY_MS_MAX).await.0.as_deref() {
                 Some([Value::Simple(_)]) => {}

@@ -4,6 +4,9 @@
 //! - *Order:* no counter goes back at the target, unless the mirror was restarted to accept a loss.
 //! - *Lag:* the target has every increment that was acknowledged before the time that the mirror reports.
 //! - *Convergence:* at rest, the target equals the source, for the keys of all clients.
+//!
+//! If the source has protected keys, the mirror deletes the others from a target that answers OOM, and says so. The
+//! target's limit rises after each OOM, so the mirror must bring them back.
 
 use super::cluster::Cluster;
 use super::extras::{Stream, Words, ask, ask_words};
@@ -24,6 +27,7 @@ use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::watch;
 
 const COUNTER: &str = "mirrored:count:";
@@ -42,6 +46,15 @@ struct Shared {
     /// Each with the losses that its mirror had accepted.
     items: Mutex<BTreeMap<Key, (Item, u64)>>,
     increments: Mutex<VecDeque<Increment>>,
+    has_protected_keys: bool,
+    /// How often the target has answered OOM. It is also its `maxmemory`.
+    refusals: AtomicU64,
+}
+
+impl Shared {
+    fn may_shed(&self) -> bool {
+        self.has_protected_keys && self.refusals.load(Relaxed) > 0
+    }
 }
 
 /// DUMP writes a small number as its type, a header, one or two bytes, and a footer of ten.
@@ -62,7 +75,8 @@ impl Running {
         // A panic may delete a counter.
         let counts = !factors.has_any(&[Panic, FatalPanic, FollowersPanic, MergePanic, ReplayPanic]);
         let is_sharded = factors.has(Feature::Sharded);
-        let (shared, (at_rest, rest)) = (Arc::<Shared>::default(), watch::channel(false));
+        let shared = Arc::new(Shared { has_protected_keys: factors.has(Feature::Protection), ..Shared::default() });
+        let (at_rest, rest) = watch::channel(false);
         let stream = Stream::named(seed, "mirrored keys");
         let client = Sim::spawn(write(Arc::clone(cluster), Arc::clone(&shared), stream, counts, is_sharded));
         Self { client, at_rest, task: Sim::spawn(supervise(Arc::clone(cluster), shared, seed, rest)) }
@@ -145,7 +159,8 @@ async fn supervise(cluster: Arc<Cluster>, shared: Arc<Shared>, seed: u64, at_res
 }
 
 fn check_lag(cluster: &Cluster, shared: &Shared, mirror: &Mirror, accepted: u64) {
-    let (synced_ns, mut increments) = (mirror.report().synced_ns.unwrap_or(0), shared.increments.lock());
+    let (report, mut increments) = (mirror.report(), shared.increments.lock());
+    let synced_ns = report.synced_ns.filter(|_| !(shared.may_shed() && report.drift.is_some())).unwrap_or(0);
     while let Some(Increment { key, value, losses, returned_ns }) =
         increments.pop_front_if(|it| it.returned_ns < synced_ns)
     {
@@ -288,7 +303,9 @@ impl Sink for Target<'_> {
             match self.stream.below(20 * items.len() as u64) {
                 0 => return Err(Error::Transient("the connection is lost".into())),
                 1 => {
-                    written.push(Written::Deferred("OOM".into()));
+                    let is_full = !self.cluster.load_is_over();
+                    self.shared.refusals.fetch_add(is_full.into(), Relaxed);
+                    written.push(Written::Deferred(if is_full { "OOM" } else { "LOADING" }.into()));
                     continue;
                 }
                 _ => written.push(Written::Done),
@@ -296,7 +313,7 @@ impl Sink for Target<'_> {
             if let Some((old, losses)) = stored.remove(key)
                 && key.name.starts_with(COUNTER.as_bytes())
                 && losses == self.losses
-                && item.as_ref().map_or(0, count_of) < count_of(&old)
+                && item.as_ref().map_or(!self.shared.may_shed(), |item| count_of(item) < count_of(&old))
             {
                 self.cluster
                     .network
@@ -313,6 +330,6 @@ impl Sink for Target<'_> {
     }
 
     async fn keep_alive(&mut self, _: Contact) -> Result<Health> {
-        Ok(Health::default())
+        Ok(Health { maxmemory: self.shared.refusals.load(Relaxed), ..Health::default() })
     }
 }

@@ -68,7 +68,7 @@ pub async fn fill(cluster: Arc<Cluster>, mut stream: Stream) {
         stream.pause(20).await;
         let Some(mut open) = cluster.connect_by(|count| stream.below(count)) else { continue };
         let key = KeyKind::Protected.key(300_000 + stream.below(1000));
-        let value = Vec::from_iter((0..1250).flat_map(|_| stream.below(u64::MAX).to_le_bytes()));
+        let value = stream.random_value(10_000);
         ask(&cluster, &mut open, &[&[b"SET", key.as_bytes(), &value, b"EX", b"99999999"]], 1000).await;
     }
 }
