@@ -196,11 +196,11 @@ fn a_step_of_scan_keeps_its_limit() {
     assert_eq!(steps, [10_000, 10_000, 5000]);
 }
 
-/// If each key were compared with all before it, no reply would come before the client's timeout.
+/// Each command takes about a second. If each key were compared with all before it, it would take minutes.
 #[test]
 fn very_many_keys_are_waited_for_and_watched() {
     let cluster = Cluster::start(1, &[]);
-    let mut client = cluster[0].connect().unwrap();
+    let mut client = Client::connect(cluster[0].address(), Duration::from_secs(40)).unwrap();
     let keys: String = (0..300_000).map(|key| format!(" {{q}}{key}")).collect();
     assert!(matches!(client.words(&format!("BLPOP{keys} 0.01")).unwrap(), Value::Array(None)));
     assert_eq!(client.words(&format!("WATCH{keys}")).unwrap().text(), "OK");

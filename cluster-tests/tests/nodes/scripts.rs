@@ -198,7 +198,8 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
         eval(&mut client, "while true do end", &["0"]).expect("a reply")
     });
     let mut other = cluster[2].connect().unwrap();
-    wait_until("others learn that it is busy", LIMIT, || match other.words("GET any").unwrap() {
+    // A follower that got a read lease before the script began would answer a read.
+    wait_until("others learn that it is busy", LIMIT, || match other.words("DEL any").unwrap() {
         Value::Error(error) if error.starts_with("BUSY") => Ok(()),
         reply => Err(format!("{reply:?}")),
     });

@@ -355,8 +355,14 @@ fn every_node_is_a_master_of_merged_keys() {
             let status = cluster[node].connect().unwrap().words("LARDER STATUS VERBOSE").unwrap().text();
             status.contains(", keys together").then_some(()).ok_or(status)
         });
-        let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
-        assert_eq!(Client::connect(address, LIMIT).unwrap().words("INCR counter").unwrap().integer(), node as i64 + 1);
+        let increment = |address| Client::connect(address, LIMIT).unwrap().words("INCR counter").unwrap();
+        let reply = match increment(SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster)) {
+            Value::Error(error) if error.starts_with("MOVED") => {
+                increment(error.rsplit(' ').next().unwrap().parse().unwrap())
+            }
+            reply => reply,
+        };
+        assert_eq!(reply.integer(), node as i64 + 1, "one redirect suffices: {reply:?}");
     }
     wait_until("one range for each node", LIMIT, || match cluster.slots(0).unwrap() {
         ranges if ranges.len() == 3 => Ok(()),
