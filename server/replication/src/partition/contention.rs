@@ -41,6 +41,12 @@ impl LockUse {
         })
     }
 
+    /// Has the next hold timed, and stand for itself alone.
+    pub fn time_next_hold(&self) {
+        self.next.store(0, Relaxed);
+        self.gap_bits.store(0, Relaxed);
+    }
+
     /// Counts and times `wait`, which blocks on a contended lock.
     #[cold]
     pub fn wait<T>(&self, wait: impl FnOnce() -> T) -> T {
@@ -190,6 +196,24 @@ mod tests {
         let contended = partition.contention();
         assert_eq!(contended.waits, 1);
         assert!(contended.waited > Duration::ZERO);
+    }
+
+    /// Among frequent holds, a sample would miss most of them, and count a few many times over.
+    #[test]
+    fn all_offloaded_work_is_timed() {
+        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Solo));
+        for other_holds in 0..64 {
+            (0..other_holds * 8).for_each(|_| drop(partition.lock()));
+            let work = partition.begin_offload(partition.lock());
+            let (before, start) = (partition.held_ns(), Instant::now());
+            let inside = work.run(|_| {
+                let start = Instant::now();
+                std::thread::yield_now();
+                start.elapsed()
+            });
+            let counted = Duration::from_nanos(partition.held_ns() - before);
+            assert!((inside..=start.elapsed()).contains(&counted), "{counted:?} for {inside:?}");
+        }
     }
 
     #[test]

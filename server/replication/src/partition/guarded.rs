@@ -129,17 +129,17 @@ impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
         if self.state.passes_to_offload {
             self.state.passes_to_offload = false;
-            return;
+        } else {
+            if self.state.keyspace.panic_mark() != 0 {
+                self.state.update_quarantine();
+            }
+            event_stream::serve_waiters_and_store_events(&mut self.state);
+            self.state.give_turns();
+            self.state.log_changes();
+            self.state.publish_events();
+            self.publish_memory();
+            self.partition.absent.store(self.state.role == Role::Absent, Ordering::Release);
         }
-        if self.state.keyspace.panic_mark() != 0 {
-            self.state.update_quarantine();
-        }
-        event_stream::serve_waiters_and_store_events(&mut self.state);
-        self.state.give_turns();
-        self.state.log_changes();
-        self.state.publish_events();
-        self.publish_memory();
-        self.partition.absent.store(self.state.role == Role::Absent, Ordering::Release);
         if let Some(since) = self.since {
             self.partition.lock_use.timed(since);
         }
@@ -349,18 +349,23 @@ impl Partition {
     /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there
     /// cannot be offloaded work.
     pub fn lock(&self) -> PartitionGuard<'_> {
-        let mut guard = self.lock_anyway(LockRecord::new(self));
+        let (held, mut state) = (LockRecord::new(self), self.lock_anyway());
         if self.offload_state.is_under_way() {
-            self.offload_state.until_free(&mut guard.state);
-            self.pending_reads.apply(&mut guard.state);
+            self.offload_state.until_free(&mut state);
         }
-        guard
+        self.guard(state, held)
+    }
+
+    /// Takes the lock for the offloaded work itself. Such holds are rare and long, so each is timed.
+    pub(super) fn lock_for_offload(&self) -> PartitionGuard<'_> {
+        let (held, state) = (LockRecord::new(self), self.lock_anyway());
+        self.lock_use.time_next_hold();
+        self.guard(state, held)
     }
 
     /// Locks the state even if offloaded work is in progress.
-    pub(super) fn lock_anyway(&self, held: LockRecord) -> PartitionGuard<'_> {
-        let state = self.state.try_write().unwrap_or_else(|| self.lock_use.wait(|| self.state.write()));
-        self.guard(state, held)
+    fn lock_anyway(&self) -> RwLockWriteGuard<'_, PartitionState> {
+        self.state.try_write().unwrap_or_else(|| self.lock_use.wait(|| self.state.write()))
     }
 
     pub(crate) fn offload_state(&self) -> &OffloadState {

@@ -12,7 +12,6 @@
 use super::contention::LockUse;
 use super::entry::LogId;
 use super::guarded::{Partition, PartitionGuard};
-use super::lock_check::LockRecord;
 use super::role::Role;
 use super::state::PartitionState;
 use larder_base::ids::DatabaseNo;
@@ -242,12 +241,6 @@ impl Partition {
                 return aside.later.push(Box::new(task));
             }
         }
-    }
-
-    /// Takes the lock for the offloaded work itself.
-    fn lock_for_offload(&self) -> PartitionGuard<'_> {
-        let held = LockRecord::new(self);
-        self.lock_anyway(held)
     }
 }
 
