@@ -1,8 +1,8 @@
-//! Subscribers and client-side caches while a node hangs, and after slots have moved.
+//! Subscribers and client-side caches while a node hangs, after a restart, and after slots have moved.
 
 use super::commits::merge;
 use super::{LIMIT, TIMEOUT, next, subscribe};
-use cluster_tests::process::{Client, Cluster, wait_until};
+use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -38,6 +38,33 @@ fn a_follower_that_hangs_is_left_out() {
         if flushed.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err(flushed.elapsed().as_millis()) }
     });
     cluster[frozen].signal(Signal::CONT);
+}
+
+#[test]
+fn a_client_that_has_the_id_of_a_redirect_target_from_before_a_restart_gets_no_invalidations() {
+    let mut cluster = Cluster::start(3, &[]);
+    let connect_from = |cluster: &Cluster, lowest: i64| loop {
+        let mut client = Client::connect(cluster[1].address(), TIMEOUT).unwrap();
+        let id = client.call("CLIENT ID").integer();
+        if id >= lowest {
+            return (client, id);
+        }
+    };
+    // The harness takes some of the first ids while it waits for the node.
+    let (_target, id) = connect_from(&cluster, connect_from(&cluster, 0).1 + 1000);
+    let mut reader = Client::connect(cluster[0].address(), LIMIT).unwrap();
+    assert_eq!(reader.say(&format!("CLIENT TRACKING ON REDIRECT {id}")), "OK");
+    cluster[1].kill();
+    cluster[1].start_again();
+    cluster.wait_ready();
+    let (mut stranger, reused) = connect_from(&cluster, id);
+    assert_eq!(reused, id);
+    stranger.call("SUBSCRIBE news");
+    wait_until("a message behind an invalidation arrives", LIMIT, || {
+        let replies = ["GET price", "INCR price", "PUBLISH news later"].map(|command| reader.words(command).unwrap());
+        matches!(replies, [_, Value::Integer(_), Value::Integer(1)]).then_some(()).ok_or(format!("{replies:?}"))
+    });
+    assert_eq!(stranger.read().unwrap().elements()[1].text(), "news");
 }
 
 #[test]

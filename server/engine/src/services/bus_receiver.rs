@@ -79,7 +79,7 @@ pub async fn receive(node: &dyn NodePort, from: NodeNo, peer: &BusPeer, batch: &
                 clients.monitors.show_here(node.settings(), &Bytes::copy_from_slice(line), true)
             }
             BusMessage::Invalidate { client, key } => {
-                if !clients.tracking.pass_on(clients, client, key) {
+                if !clients.tracking.pass_on(clients, client, from, key) {
                     clients.other_nodes.notify(from, BusMessage::Gone { client });
                 }
             }

@@ -43,8 +43,13 @@ impl Tracking {
         }
     }
 
-    /// Delivers an invalidation of one key, or of all, to a local target. False if the target has disconnected.
-    pub fn pass_on(&self, clients: &Connections, number: u64, key: Option<&[u8]>) -> bool {
+    /// Delivers an invalidation of one key, or of all, from node `from` to a local target. False if the target has
+    /// disconnected. After a restart its number may be that of another client, which must get nothing.
+    pub fn pass_on(&self, clients: &Connections, number: u64, from: NodeNo, key: Option<&[u8]>) -> bool {
+        let Some(client) = clients.numbered(number) else { return false };
+        if !self.table.lock().targets.get(&client.id).is_some_and(|target| target.from.contains(&from)) {
+            return false;
+        }
         match key {
             Some(key) => push_redirected(clients, number, Invalidation::Keys(&[key])),
             None => push_redirected(clients, number, Invalidation::Everything),
