@@ -31,6 +31,18 @@ struct Excuse {
     since_ns: u64,
     /// What no eviction could free when it had caught up, if it was above its limit then.
     unevictable_bytes: usize,
+    /// What it used at the last inspection.
+    used_bytes: usize,
+}
+
+fn usage(node: &Node) -> String {
+    let (budget, partitions) = (&node.member.budget, node.member.routes.partitions());
+    let parts = partitions.iter().map(|partition| {
+        let index = partition.last_applied().map_or(0, |id| id.index);
+        format!("{} + {} of log at entry {index}", partition.memory_bytes(), partition.log_bytes())
+    });
+    let (me, parts) = (node.member.me.node, Vec::from_iter(parts).join(", "));
+    format!("node {me} uses {} of {} bytes: {parts}", budget.charged_bytes(), budget.limit_bytes())
 }
 
 fn unevictable_bytes(node: &Node) -> usize {
@@ -42,6 +54,18 @@ fn unevictable_bytes(node: &Node) -> usize {
         partition.log_bytes() + keyspace.unevictable_bytes() + keyspace.memory_bytes().saturating_sub(items)
     };
     partitions.map(of_partition).sum()
+}
+
+/// What other replicas have freed by entries that this node has yet to apply. Each partition has its own log, so a write
+/// may arrive before the eviction that made room for it.
+fn freed_ahead(node: &Node, scene: &Scene<'_>) -> usize {
+    let index = |partition: &Partition| partition.last_applied().map(|id| id.index);
+    let of_partition = |own: &Arc<Partition>| {
+        let replicas = scene.nodes.iter().filter_map(|other| other.member.routes.partitions().get(own.id().index()));
+        let latest = replicas.filter(|other| index(other) > index(own)).max_by_key(|other| index(other))?;
+        own.memory_bytes().checked_sub(latest.memory_bytes())
+    };
+    node.member.routes.partitions().iter().filter_map(of_partition).sum()
 }
 
 impl Invariant for Memory {
@@ -62,16 +86,15 @@ impl Invariant for Memory {
             }
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.charged_bytes());
             let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
-            let added = logs.clone().skip(node.member.metadata.state().initial_partitions().into());
+            let added = logs.skip(node.member.metadata.state().initial_partitions().into());
             let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
+            if std::mem::replace(&mut excuse.used_bytes, used) != used && used > limit {
+                scene.network.judge.note(|| format!("{}; {} are freed ahead", usage(node), freed_ahead(node, scene)));
+            }
             if now_ns <= excuse.since_ns + CATCH_UP_NS {
                 excuse.unevictable_bytes = if used > limit { unevictable_bytes(node) } else { 0 };
-            } else if used > limit && used > limit.max(excuse.unevictable_bytes) + slack {
-                let logs: usize = logs.sum();
-                let items: Vec<_> = node.member.routes.partitions().iter().map(|it| it.memory_bytes()).collect();
-                return Err(format!(
-                    "node {me} uses {used} of {limit} bytes: {logs} for logs, {items:?} in partitions"
-                ));
+            } else if used > limit && used > limit.max(excuse.unevictable_bytes) + slack + freed_ahead(node, scene) {
+                return Err(usage(node));
             }
         }
         Ok(())
