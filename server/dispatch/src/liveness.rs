@@ -10,6 +10,7 @@ use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind, Routes};
 use larder_engine::internal::transaction::claims::Access;
 use larder_keyspace::transactions::TransactionId;
+use larder_replication::partition::check::is_quarantined;
 use larder_replication::partition::{Partition, SubBatchOutcome};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,13 +100,18 @@ impl Liveness {
         partition.leads() && partition.may_answer_alone((self.env.boot_ns)())
     }
 
-    /// Resolves once a partition has twice in a row had no leader that answers and has a majority. A coordinator must
+    /// Whether the local replica [has its lease](Self::has_lease) and replies, which a quarantined one does not.
+    pub(crate) fn serves(&self, partition: &Partition) -> bool {
+        self.has_lease(partition) && !is_quarantined(partition)
+    }
+
+    /// Resolves once a partition has twice in a row had no leader that [serves](Self::serves) it. A coordinator must
     /// not keep locks elsewhere while it waits for that one.
     pub(crate) async fn until_leaderless(&self, partition: &Partition) -> PartitionId {
         let mut failures = 0;
         while failures < 2 {
             (self.env.sleep)(CHECK_PERIOD).await;
-            let is_led = self.has_lease(partition)
+            let is_led = self.serves(partition)
                 || match self.routes.leader_elsewhere(partition, partition.role()) {
                     Some(leader) => self.agrees(leader, partition.id(), ForwardKind::HasLease).await,
                     None => false,
@@ -120,7 +126,7 @@ impl Liveness {
     pub fn is_responsive(&self, id: PartitionId, now_ns: u64) -> bool {
         let partition = self.routes.partitions().by_id(id);
         now_ns < self.responsive[id.index()].load(Relaxed)
-            || partition.leads() && partition.may_answer_alone(now_ns)
+            || partition.leads() && partition.may_answer_alone(now_ns) && !is_quarantined(partition)
             || planted(Bug::CommitPartitionIsNotProbed)
     }
 

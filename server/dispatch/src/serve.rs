@@ -158,8 +158,8 @@ impl Dispatcher {
             }
             ForwardKind::HasLease => {
                 let partition = self.routes.partitions().get(request.partition.index());
-                let has_lease = partition.is_some_and(|partition| self.router.liveness.has_lease(partition));
-                let outcome = if has_lease { SubBatchOutcome::Applied(Replies::default()) } else { NO_REPLICA };
+                let serves = partition.is_some_and(|partition| self.router.liveness.serves(partition));
+                let outcome = if serves { SubBatchOutcome::Applied(Replies::default()) } else { NO_REPLICA };
                 Some(Box::pin(std::future::ready(outcome)))
             }
             ForwardKind::CheckWatch { session, id } => {
