@@ -56,8 +56,8 @@ fn unevictable_bytes(node: &Node) -> usize {
     partitions.map(of_partition).sum()
 }
 
-/// What other replicas have freed by entries that this node has yet to apply. Each partition has its own log, so a write
-/// may arrive before the eviction that made room for it.
+/// What other replicas have freed by entries that this node has yet to apply. Each partition has its own log, so a
+/// write may arrive before the eviction that made room for it.
 fn freed_ahead(node: &Node, scene: &Scene<'_>) -> usize {
     let index = |partition: &Partition| partition.last_applied().map(|id| id.index);
     let of_partition = |own: &Arc<Partition>| {
