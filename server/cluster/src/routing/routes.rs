@@ -95,7 +95,7 @@ pub enum ForwardKind {
         /// As in `Watch`.
         session: u64,
     },
-    /// Ask whether the node leads the partition with a majority. The outcome is applied if it does.
+    /// Ask whether the node leads the partition with a majority, and is not quarantined. If so, the outcome is applied.
     HasLease,
     /// Forget what `session` watches.
     Unwatch {
