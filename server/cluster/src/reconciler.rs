@@ -292,6 +292,10 @@ fn is_here<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
     (no == node.no() || node.is_connected(no)) && !node.state().has_forfeited(no)
 }
 
+fn may_lead<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
+    is_here(node, no) && !node.must_not_lead(no)
+}
+
 fn current_replica(state: &MetadataState, record: &PartitionRecord, no: NodeNo) -> Option<ReplicaId> {
     let node = state.nodes.get(&no)?;
     let alive = !node.state.is_gone() && !state.has_forfeited(no);
@@ -359,21 +363,25 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         None if record.voters.len() == 1 => record.voters[0].node,
         None => return Err("the partition has no leader".into()),
     };
-    // The replica that leads next, if the leader has to be replaced: preferably one that can be reached.
+    // The replica that leads next, if the leader has to be replaced: preferably one that can do so now.
     let is_master = |no| state.shards.masters.get(id.index()).is_some_and(|master| master.node == no);
     let heir = |replicas: &BTreeSet<ReplicaId>| {
         replicas
             .iter()
             .copied()
             .filter(|replica| voters.contains(replica))
-            .min_by_key(|it| (!is_here(&**node, it.node), node.is_avoided(it.node), !is_master(it.node)))
+            .min_by_key(|it| (!may_lead(&**node, it.node), node.is_avoided(it.node), !is_master(it.node)))
     };
     let leader = record.replicas().find(|replica| replica.node == leader_node && !state.is_dead(record, *replica));
     let Some(leader) = leader else { return Err("the leader is not among the voters on record".into()) };
-    // Finish an earlier planned change first. It is completed, or cancelled if one of its replicas has died since or is
-    // a new one on a node that has long been unreachable.
+    // Only a leader among the planned voters can complete a change, and only a present voter can become that leader.
+    let can_complete =
+        |replica: &ReplicaId| *replica == leader || voters.contains(replica) && may_lead(&**node, replica.node);
+    // Finish an earlier planned change first. It is completed, or cancelled if one of its replicas is lost, or none of
+    // them can complete it.
     if let Some(planned) = &record.planned
-        && planned.iter().any(|replica| is_lost(&**node, &state, record, *replica))
+        && (planned.iter().any(|replica| is_lost(&**node, &state, record, *replica))
+            || !planned.iter().any(can_complete))
     {
         let target = if voters.contains(&leader) {
             tracing::info!(partition = id.0, planned = nodes(planned), "cancelling a change of voters");

@@ -367,6 +367,26 @@ async fn no_replica_that_lives_is_left_out() {
     assert_eq!(sealed(&leader), [false, false]);
 }
 
+/// Node 1 has planned the change while it led, and node 3 has been elected since.
+#[tokio::test]
+async fn a_change_that_no_leader_can_complete_is_cancelled() {
+    let [voters, planned] = [[1, 2, 3], [1, 4, 5]].map(|nodes| Vec::from(nodes.map(|no| replica(no, 1))));
+    let (mut state, expected) = (running(5, &[1, 4, 5]), FIRST_MEMBERSHIP);
+    let settle = Command::SettlePartition { partition: 0, generation: 1, membership: expected, voters: voters.clone() };
+    state.apply(settle).unwrap();
+    state.apply(Command::PlanVoters { partition: 0, generation: 1, expected, voters: planned }).unwrap();
+    for (unreachable, order) in [
+        (None, OrderKind::Transfer { to: replica(1, 1) }),
+        (Some(NodeNo(1)), OrderKind::Reshape { expected, target: voters, force: true }),
+    ] {
+        let mut leader = leader(state.clone(), [(NodeNo(3), ReplicaStatus::default())]);
+        let given = Arc::get_mut(&mut leader).unwrap();
+        (given.foremost, given.unreachable) = (Some(NodeNo(3)), unreachable.into_iter().collect());
+        change_voters(&leader, PartitionId(0), 1).await.unwrap_err();
+        assert_eq!(*leader.orders.lock(), [(NodeNo(3), order)]);
+    }
+}
+
 /// Two partitions that vote where they should: on nodes 1, 2 and 4.
 fn settled() -> Arc<Leader> {
     let mut state = running(4, &[1, 2, 4]);
