@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The pause between two reviews while something changes or is awaited, and otherwise.
 const PERIOD: Duration = Duration::from_millis(250);
 const IDLE_PERIOD_NS: u64 = 10_000_000_000;
-/// The pause after a drain's first round of checkpoints, and how often it doubles.
+/// The pause after the first request for checkpoints, and how often it doubles.
 const ROUND_PAUSE_NS: u64 = 250_000_000;
 const ROUND_DOUBLINGS_MAX: u32 = 10;
 
@@ -142,33 +142,64 @@ impl Disks {
     }
 }
 
-/// The checkpoints that a drain has asked all nodes for.
+/// Repeated requests for checkpoints. Those that do not help become rare.
 #[derive(Default)]
-struct Rounds {
+struct Backoff {
     count: u32,
-    /// The boot time before which there is no further round. Rounds that do not help become rare.
+    /// The boot time before which there is no further request.
     due_ns: u64,
+}
+
+impl Backoff {
+    fn note_request(&mut self, now_ns: u64) {
+        self.due_ns = now_ns + (ROUND_PAUSE_NS << self.count.min(ROUND_DOUBLINGS_MAX));
+        self.count += 1;
+    }
+}
+
+/// The checkpoints that were asked for.
+#[derive(Default)]
+struct Requests {
+    /// Those of all nodes, for a drain.
+    rounds: Backoff,
+    /// Those of single voters, with the epoch of the metadata state and the partitions that they were asked to save.
+    voters: BTreeMap<NodeNo, (u64, BTreeSet<PartitionId>, Backoff)>,
     /// The version of the key map at the last review.
     map_version: u64,
+}
+
+impl Requests {
+    /// Whether to ask a voter for a checkpoint with these partitions now. It may have no items to save, for as long as
+    /// a partition is down.
+    fn may_ask(&mut self, no: NodeNo, unsaved: &BTreeSet<PartitionId>, epoch: u64, now_ns: u64) -> bool {
+        let last = self.voters.remove(&no).filter(|(before, ids, _)| *before == epoch && ids == unsaved);
+        let mut backoff = last.map(|(.., backoff)| backoff).unwrap_or_default();
+        let is_due = now_ns >= backoff.due_ns;
+        if is_due {
+            backoff.note_request(now_ns);
+        }
+        self.voters.insert(no, (epoch, unsaved.clone(), backoff));
+        is_due
+    }
 }
 
 impl<RT: AsyncRuntime> Member<RT> {
     /// Runs for the life of the node; acts only while it leads the metadata group.
     pub(crate) async fn hand_over_saved_keys(self: Arc<Self>) {
-        let (mut rounds, mut reviewed) = (Rounds::default(), None);
+        let (mut requests, mut reviewed) = (Requests::default(), None);
         loop {
             self.env.next_timer_tick(PERIOD).await;
             let (state, now_ns) = (self.metadata.state(), (self.env.boot_ns)());
             let is_idle =
                 reviewed.is_some_and(|(epoch, at_ns)| epoch == state.epoch && now_ns < at_ns + IDLE_PERIOD_NS);
             if self.metadata.leads() && state.nodes.len() > 1 && !is_idle {
-                reviewed = self.review_checkpoints(&state, &mut rounds).await.then_some((state.epoch, now_ns));
+                reviewed = self.review_checkpoints(&state, &mut requests).await.then_some((state.epoch, now_ns));
             }
         }
     }
 
     /// Returns whether nothing is awaited.
-    async fn review_checkpoints(&self, state: &MetadataState, rounds: &mut Rounds) -> bool {
+    async fn review_checkpoints(&self, state: &MetadataState, requests: &mut Requests) -> bool {
         let members = || state.nodes.values().filter(|node| !node.state.is_gone());
         let reports = self.disks.survey(members().map(|node| node.no)).await;
         let Review { releases, mut retaining, unsaved, is_complete } = review(state, &reports);
@@ -195,23 +226,28 @@ impl<RT: AsyncRuntime> Member<RT> {
         let has_all = |no: &NodeNo| state.partitions.iter().all(|it| !it.target.contains(no) || votes(it, *no));
         let is_urgent = !waiting.is_empty();
         let mut savers: Vec<NodeNo> = unsaved.keys().copied().filter(|no| is_urgent || has_all(no)).collect();
+        let (mut is_round, now_ns) = (false, (self.env.boot_ns)());
         // While keys migrate, only a coordinated checkpoint has one key map, and another round would be no better.
         let map_version = self.routes.key_map_version();
-        let is_still = std::mem::replace(&mut rounds.map_version, map_version) == map_version;
-        let now_ns = (self.env.boot_ns)();
+        let is_still = std::mem::replace(&mut requests.map_version, map_version) == map_version;
+        let rounds = &mut requests.rounds;
         let is_due = rounds.count == 0 || is_still && now_ns >= rounds.due_ns;
         if members().any(|node| !reports.contains_key(&node.no) && !leaving.contains(&node.no)) && rounds.count > 0 {
             // No round can help until that node is back, and then one will.
             rounds.count = 1;
         } else if waiting.is_disjoint(&retaining) {
-            (rounds.count, rounds.due_ns) = (0, 0);
+            *rounds = Backoff::default();
         } else if savers.is_empty() && is_due && !reports.values().any(|it| it.is_saving) {
-            rounds.due_ns = now_ns + (ROUND_PAUSE_NS << rounds.count.min(ROUND_DOUBLINGS_MAX));
-            rounds.count += 1;
+            rounds.note_request(now_ns);
+            is_round = true;
             savers.extend(reports.iter().filter(|(no, it)| it.saves && !leaving.contains(no)).map(|(no, _)| *no));
         }
         let is_done = savers.is_empty() && leaving.is_empty();
-        let saves = savers.into_iter().filter(|no| !reports[no].is_saving).map(|no| (no, Request::Save { is_urgent }));
+        requests.voters.retain(|no, _| unsaved.contains_key(no));
+        savers.retain(|no| {
+            is_round || !reports[no].is_saving && requests.may_ask(*no, &unsaved[no], state.epoch, now_ns)
+        });
+        let saves = savers.into_iter().map(|no| (no, Request::Save { is_urgent }));
         let releases = releases
             .into_iter()
             .map(|(no, sections)| (no, Request::Release { checksum: reports[&no].checksum, sections }));

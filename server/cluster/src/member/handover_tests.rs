@@ -86,3 +86,13 @@ fn only_nodes_with_checkpoints_are_waited_for() {
     reports.insert(NodeNo(3), CheckpointReport { saves: false, ..third });
     assert!(review(&state(), &reports).retaining.is_empty());
 }
+
+#[test]
+fn a_voter_whose_checkpoints_do_not_help_is_asked_rarely() {
+    let (mut requests, one, other) = (Requests::default(), [PartitionId(5)].into(), [PartitionId(6)].into());
+    let mut ask = |unsaved, epoch, review: u64| requests.may_ask(NodeNo(2), unsaved, epoch, review * ROUND_PAUSE_NS);
+    let asked = Vec::from_iter((0..100).filter(|review| ask(&one, 1, *review)));
+    assert_eq!(asked, [0, 1, 3, 7, 15, 31, 63]);
+    assert!(ask(&one, 2, 100), "its replica may have been replaced");
+    assert!(ask(&other, 2, 100) && !ask(&other, 2, 100));
+}
