@@ -2,6 +2,9 @@
 //!
 //! Before it votes, it asks the other replicas what they know of it. If no such witness is reachable, the rollback
 //! shows only once a leader lacks committed entries: the node that has them then stops, and keeps its files.
+//!
+//! No witness may know that a leader's last entries were committed, and an intact disk may lack them, too. So a former
+//! leader that lacks entries of its term lets the others elect its successor, if they are a majority.
 
 use super::raft_state::RaftState;
 use crate::partition::entry::LogId;
@@ -10,11 +13,12 @@ use crate::raft::network::{Address, Kind, STATUS_OK};
 use crate::raft::types::Vote;
 use crate::raft::{Group, GroupHost};
 use bytes::BytesMut;
+use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{AsyncRuntime, Instant};
 use std::time::Duration;
 
 /// How long a witness may take to answer.
@@ -22,6 +26,8 @@ const TIMEOUT: Duration = Duration::from_millis(400);
 /// How often one is asked, and the pause before each further try: its link may be about to come up.
 const TRIES: usize = 3;
 const PAUSE: Duration = Duration::from_millis(50);
+/// For how many of the longest election timeouts a former leader abstains at most.
+const ELECTIONS_MAX: u64 = 3;
 
 /// A witness's answer.
 struct Testimony {
@@ -49,7 +55,8 @@ impl Testimony {
 }
 
 impl RaftState {
-    /// Whether one of the `others` knows of a vote or an acknowledgement that this state lacks.
+    /// Whether one of the `others` knows of a vote or an acknowledgement that this state lacks. If none does, this
+    /// returns when the replica may vote.
     pub async fn is_contradicted<RT: AsyncRuntime>(
         &self,
         host: &GroupHost,
@@ -69,8 +76,8 @@ impl RaftState {
             }
             None
         };
-        let ask_all = || join_all(others.iter().copied().map(ask));
-        let first: Vec<Testimony> = ask_all().await.into_iter().flatten().collect();
+        let ask_all = || join_all(others.iter().copied().map(ask)).map(|all| Vec::from_iter(all.into_iter().flatten()));
+        let first = ask_all().await;
         if planted(Bug::WitnessesAreIgnored) {
             return false;
         }
@@ -83,22 +90,38 @@ impl RaftState {
         if first.iter().any(lacks) {
             return true;
         }
-        if !first.iter().any(|it| self.was_needed_for(it, &first)) {
-            return false;
-        }
+        // This catches a former leader, which has sent acknowledgements to no other replica.
+        let lacks_committed =
+            |logs: &[Testimony]| first.iter().any(|it| self.is_needed_for(it.committed, &it.voters, logs));
         // One witness may have answered before it got what another one has committed since.
-        let second: Vec<Testimony> = ask_all().await.into_iter().flatten().collect();
-        first.iter().any(|it| self.was_needed_for(it, &second))
+        if lacks_committed(&first) && lacks_committed(&ask_all().await) {
+            return true;
+        }
+        let must_abstain = |logs: &[Testimony]| first.iter().any(|it| self.could_outvote(it, logs));
+        let (begun, wait) = (RT::Instant::now(), Duration::from_millis(ELECTIONS_MAX * host.timing.election_ms.1));
+        let mut abstains = must_abstain(&first);
+        while abstains && begun.elapsed() < wait {
+            RT::sleep(PAUSE).await;
+            abstains = must_abstain(&ask_all().await);
+        }
+        false
     }
 
-    /// Whether this state lacks a committed entry that too few other voters have, according to their `logs`. This
-    /// catches a former leader, which has sent acknowledgements to no other replica.
-    fn was_needed_for(&self, testimony: &Testimony, logs: &[Testimony]) -> bool {
-        let Testimony { committed, voters, .. } = testimony;
+    /// Whether this replica's vote could cost a witness an entry of this replica's own term as leader, while the
+    /// voters that have reported their `logs` can elect a leader without it.
+    fn could_outvote(&self, testimony: &Testimony, logs: &[Testimony]) -> bool {
+        let Testimony { last, voters, .. } = testimony;
+        last.is_some_and(|last| last.leader_id.node_id == self.replica.pack())
+            && self.is_needed_for(*last, voters, logs)
+            && logs.iter().filter(|log| voters.contains(&log.witness)).count() > voters.len() / 2
+    }
+
+    /// Whether this state lacks an `entry` that too few of the other `voters` have, according to their `logs`.
+    fn is_needed_for(&self, entry: Option<LogId>, voters: &[ReplicaId], logs: &[Testimony]) -> bool {
         let may_have = |voter: &&ReplicaId| {
-            **voter != self.replica && !logs.iter().any(|log| log.witness == **voter && log.last < *committed)
+            **voter != self.replica && !logs.iter().any(|log| log.witness == **voter && log.last < entry)
         };
-        *committed > Some(self.last())
+        entry > Some(self.last())
             && voters.contains(&self.replica)
             && voters.iter().filter(may_have).count() <= voters.len() / 2
     }
