@@ -49,6 +49,11 @@ pub trait MemoryGate: Send + Sync + 'static {
         true
     }
 
+    /// The bytes that eviction keeps free; `None` without a limit.
+    fn reserve_bytes(&self) -> Option<usize> {
+        None
+    }
+
     /// What writes need apart from memory.
     fn durability(&self) -> Durability {
         Durability::default()
@@ -160,6 +165,10 @@ impl MemoryGate for Maintenance {
         };
         self.used_of_quotas().into_iter().all(fits_quota)
             && (may_displace && self.budget().may_be_freed() || self.budget().has_room_everywhere(bytes, now_ns))
+    }
+
+    fn reserve_bytes(&self) -> Option<usize> {
+        (self.budget().limit_bytes() != 0).then(|| self.budget().reserve_bytes())
     }
 
     fn durability(&self) -> Durability {

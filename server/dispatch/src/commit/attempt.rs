@@ -2,6 +2,7 @@
 
 use super::{AbortReason, Applied, Fate, Resolver, STEP_BYTES, encode_forget};
 use crate::batch::{Delivery, Failure, RoutedBatch, own_keys};
+use crate::clock::ClockReading;
 use crate::replies::{is_busy, reply_at};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
@@ -13,13 +14,34 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::{APPLY, COMMIT, Intent, PREPARE, PREPARE_GROWTH, UNLOCKED, read_prepared};
 use larder_keyspace::transactions::{self, Decision, LockMode, TransactionId};
+use larder_peer::transfer_time;
 use larder_replication::partition::Replies;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// For how long after its COMMIT was sent an attempt still counts as active. Afterwards anyone may resolve it.
 const COMMIT_GRACE_NS: u64 = 500_000_000;
+
+/// How long an attempt keeps its locks for a PREPARE that needs memory, besides the time that its bytes take.
+const MEMORY_WAIT: Duration = Duration::from_millis(1500);
+const DOUBLINGS_MAX: u32 = 6;
+
+/// How often the parts of that wait are doubled after earlier attempts. A slow link and a long queue for a lock look
+/// the same as a wait for memory, and must not abort every attempt.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Patience {
+    pub for_memory: u32,
+    pub for_transfer: u32,
+}
+
+impl Patience {
+    fn wait_for(self, bytes: usize) -> Duration {
+        let doubled = |time: Duration, doublings: u32| time * (1 << doublings.min(DOUBLINGS_MAX));
+        doubled(MEMORY_WAIT, self.for_memory) + doubled(transfer_time(bytes), self.for_transfer)
+    }
+}
 
 /// An attempt. Dropping it releases its locks.
 pub(crate) struct Attempt<'a> {
@@ -38,12 +60,19 @@ pub(crate) struct Attempt<'a> {
     pub no_touch: bool,
     /// Whether the commit returns only after the participants have applied it.
     pub awaits_apply: bool,
-    /// How long to wait for a PREPARE that needs memory before it counts as refused. `None` leaves that to the leader.
-    pub growth_wait: Option<Duration>,
+    /// How long locks are kept while a PREPARE may be waiting for memory.
+    pub patience: Patience,
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl<'a> Attempt<'a> {
+    /// Ends the attempt. Recovery releases a lock that is granted afterwards, unless this is called again.
+    fn release(&self) {
         let resolver = self.resolver;
         resolver.router.liveness.end_attempt(self.id);
         if self.is_in_doubt {
@@ -55,9 +84,7 @@ impl Drop for Attempt<'_> {
             resolver.router.detach(resolver.router.insist(aborts).map(drop).boxed());
         }
     }
-}
 
-impl<'a> Attempt<'a> {
     pub fn begin(resolver: &'a Arc<Resolver>, intent: Intent) -> Self {
         Self {
             resolver,
@@ -69,7 +96,7 @@ impl<'a> Attempt<'a> {
             read_set: None,
             no_touch: false,
             awaits_apply: intent.mode == LockMode::Exclusive,
-            growth_wait: None,
+            patience: Patience::default(),
         }
     }
 
@@ -156,11 +183,8 @@ impl<'a> Attempt<'a> {
             let partitions = together.iter().map(|step| step.partition.id());
             let fresh: Vec<bool> = partitions.map(|partition| self.locked.insert(partition)).collect();
             let now = self.resolver.router.now();
-            let delivered = tokio::select! {
-                biased;
-                delivered = self.resolver.router.deliver_all(together, now) => delivered,
-                reason = self.until_held_up(together) => return Err(reason),
-            };
+            let delivered =
+                self.deliver_prepares(together, now, self.locked.len() > 1 || fresh.contains(&false)).await?;
             for ((step, is_fresh), delivery) in together.iter().zip(fresh).zip(delivered) {
                 if is_fresh && matches!(delivery, Delivery::Failed(failure) if failure != Failure::Uncertain) {
                     self.locked.remove(&step.partition.id());
@@ -177,19 +201,42 @@ impl<'a> Attempt<'a> {
         Ok(all)
     }
 
-    /// Resolves when the attempt should stop waiting for `steps`, because it holds locks in other partitions: a
-    /// partition has no leader, or `growth_wait` has passed.
-    async fn until_held_up(&self, steps: &[RoutedBatch]) -> AbortReason {
+    /// Delivers `steps`, unless that keeps others waiting for too long because the attempt `may_hold_locks`.
+    async fn deliver_prepares(
+        &self,
+        steps: &[RoutedBatch],
+        now: ClockReading,
+        may_hold_locks: bool,
+    ) -> Result<Vec<Delivery>, AbortReason> {
+        let router = &self.resolver.router;
+        let mut delivery = pin!(async {
+            tokio::select! {
+                biased;
+                delivered = router.deliver_all(steps, now) => Ok(delivered),
+                partition = self.until_leaderless(steps) => Err(AbortReason::HeldUp(partition)),
+            }
+        });
+        if !may_hold_locks || !steps.iter().any(|step| step.batch.denyoom) {
+            return delivery.await;
+        }
+        let wait = self.patience.wait_for(steps.iter().map(|step| step.batch.bytes.len()).sum());
+        tokio::select! {
+            biased;
+            delivered = &mut delivery => return delivered,
+            () = async { (router.env.sleep)(wait).await } => self.release(),
+        }
+        // Only the leader can tell whether there will be memory, and its evictions make room for the next attempt.
+        let is_refused = delivery.await?.iter().any(|it| matches!(it, Delivery::Failed(Failure::OutOfMemory)));
+        Err(if is_refused { AbortReason::Failed(Failure::OutOfMemory) } else { AbortReason::Overdue })
+    }
+
+    /// Resolves with a partition of `steps` that has no leader, if the attempt holds locks in other partitions.
+    async fn until_leaderless(&self, steps: &[RoutedBatch]) -> PartitionId {
         if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
             return std::future::pending().await;
         }
-        let router = &self.resolver.router;
-        let leaderless =
-            steps.iter().map(|step| router.liveness.until_leaderless(&step.partition).map(AbortReason::HeldUp).boxed());
-        let growth_wait = self.growth_wait.filter(|_| steps.iter().any(|step| step.batch.denyoom));
-        let short_of_memory = growth_wait
-            .map(|wait| (router.env.sleep)(wait).map(|()| AbortReason::Failed(Failure::OutOfMemory)).boxed());
-        select_all(leaderless.chain(short_of_memory)).await.0
+        let liveness = &self.resolver.router.liveness;
+        select_all(steps.iter().map(|step| liveness.until_leaderless(&step.partition).boxed())).await.0
     }
 
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.

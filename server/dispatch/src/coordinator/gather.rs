@@ -8,7 +8,6 @@ use super::workspace::{Outcome, Setup, Stop, Workspace, accesses};
 use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::Failure;
 use crate::commit::AbortReason;
-use crate::commit::attempt::Attempt;
 use crate::key_positions;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -101,7 +100,7 @@ impl Coordinator {
         let commit_partition = first.or(setup.partitions.first().copied()).unwrap_or(PartitionId(0));
         let waits = history.is_ordered || self.has_contended_key(history);
         let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
-        let mut attempt = Attempt::begin(&self.resolver, Intent { commit_partition, waits, mode, writes });
+        let mut attempt = history.begin_attempt(&self.resolver, Intent { commit_partition, waits, mode, writes });
         attempt.no_touch = setup.defers_accesses;
         let (growing, known_keys) = (grows.then(|| setup.first_database()), history.keys.len());
         if history.is_exclusive {

@@ -21,6 +21,7 @@ pub(crate) mod validated_read;
 pub(crate) mod workspace;
 
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
+use crate::commit::attempt::{Attempt, Patience};
 use crate::commit::{AbortReason, Resolver};
 use crate::placement::KeyPlacement;
 use crate::replies::busy;
@@ -34,6 +35,7 @@ use larder_base::ids::PartitionId;
 use larder_base::limits::COORDINATOR_RUNS_MAX;
 use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
+use larder_engine::internal::transaction::Intent;
 use larder_keyspace::HashSeed;
 use larder_keyspace::key_map::KeyMap;
 use larder_telemetry::{Example, TransactionCost};
@@ -92,6 +94,8 @@ pub struct AttemptHistory {
     map: Arc<KeyMap>,
     conflicts: u32,
     aborts: u32,
+    /// The number of attempts that were [overdue](AbortReason::Overdue).
+    overdue: u32,
     /// Whether partitions are locked one after the other.
     is_ordered: bool,
     /// Whether whole partitions are locked.
@@ -122,6 +126,7 @@ impl AttemptHistory {
             map,
             conflicts: 0,
             aborts: 0,
+            overdue: 0,
             is_ordered: false,
             is_exclusive: false,
             anticipates: true,
@@ -135,6 +140,12 @@ impl AttemptHistory {
             moved_bytes: 0,
             keys: BTreeSet::new(),
         }
+    }
+
+    fn begin_attempt<'a>(&self, resolver: &'a Arc<Resolver>, intent: Intent) -> Attempt<'a> {
+        let mut attempt = Attempt::begin(resolver, intent);
+        attempt.patience = Patience { for_memory: self.overdue, for_transfer: self.overdue };
+        attempt
     }
 
     /// Whether the next attempt is aborted if a key expires under its locks. With skewed clocks, a key whose short TTL
@@ -253,6 +264,7 @@ impl Coordinator {
                 };
                 let is_same_map = self.router.routes.is_current(&history.map);
                 history.aborts += u32::from(reason == AbortReason::Aborted && is_same_map);
+                history.overdue += u32::from(reason == AbortReason::Overdue);
                 is_retried |= reason != AbortReason::Restart;
                 if matches!(reason, AbortReason::HeldUp(_) | AbortReason::Aborted) {
                     let now_ns = self.router.now().boot_ns;

@@ -8,7 +8,6 @@ use super::supply::{Demand, Item, Locking, Source};
 use super::workspace::Workspace;
 use super::{AttemptHistory, Coordinator, Request};
 use crate::commit::AbortReason;
-use crate::commit::attempt::Attempt;
 use larder_base::ids::PartitionId;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::transaction::Intent;
@@ -105,7 +104,7 @@ impl Coordinator {
         read_set: ReadSet,
     ) -> Result<Replies, AbortReason> {
         let intent = Intent { commit_partition, waits: false, mode: LockMode::Keys, writes: true };
-        let (attempt, grows) = (Attempt::begin(&self.resolver, intent), history.grows(request));
+        let (attempt, grows) = (history.begin_attempt(&self.resolver, intent), history.grows(request));
         let (mut locking, mut workspace) =
             (Locking { attempt, grows, locks_keys: true }, Workspace::new(self.setup(request, history)));
         let others: Vec<_> = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key)).collect();

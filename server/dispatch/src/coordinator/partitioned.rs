@@ -9,7 +9,6 @@ use super::workspace::decompose::{self, KeyList};
 use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::Failure;
 use crate::commit::AbortReason;
-use crate::commit::attempt::Attempt;
 use crate::fragment_replies::{PartitionReply, merge};
 use crate::fragments::fragments;
 use crate::key_positions;
@@ -331,7 +330,8 @@ impl Coordinator {
         let commit_partition = self.choose_commit_partition(split, history);
         let intent =
             Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
-        let (mut attempt, mut rng) = (Attempt::begin(&self.resolver, intent), SplitMix::new(self.router.next_seed()));
+        let (mut attempt, mut rng) =
+            (history.begin_attempt(&self.resolver, intent), SplitMix::new(self.router.next_seed()));
         // Blocked clients get their elements before the next commands of the pipeline lock the keys again.
         attempt.awaits_apply |= history.is_shared && split.has_pushes;
         // Watched keys are checked under their locks, so the commit partition needs one, too.

@@ -25,7 +25,6 @@ use larder_engine::node::CheckpointRequest;
 use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
 use larder_keyspace::transactions::LockMode;
 use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
-use larder_peer::transfer_time;
 use larder_protocol::scan;
 use larder_telemetry::WarningLimiter;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,8 +51,6 @@ const STALLED_MIGRATIONS_MAX: usize = 16;
 /// Failed steps after which a migration counts as stalled, and the calls that it then skips between retries.
 const STALLED_FAILURES: u32 = 8;
 const STALLED_SKIPS: u32 = 8;
-/// How long a step keeps its keys locked while a target waits for memory, besides the time that its bytes take.
-const MEMORY_WAIT: Duration = Duration::from_millis(1500);
 /// How long a step waits for earlier transactions on its keys.
 const POLLS_MAX: u32 = 50;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
@@ -248,12 +245,13 @@ impl Migrator {
         };
         let result = self.step(placement, state, plan).await;
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
-        self.was_out_of_memory = matches!(result, Err(AbortReason::Failed(Failure::OutOfMemory)));
+        self.was_out_of_memory =
+            matches!(result, Err(AbortReason::Failed(Failure::OutOfMemory) | AbortReason::Overdue));
         if let (Err(reason), STALLED_FAILURES..) = (result, self.failures) {
             static STALLED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = STALLED.may_repeat() {
                 let reason = match reason {
-                    AbortReason::Failed(Failure::OutOfMemory) => "their new partition has no memory for them",
+                    _ if self.was_out_of_memory => "their new partition has no memory for them",
                     AbortReason::Failed(Failure::TooLarge) => "too many of them are too large",
                     _ => "a partition takes no writes, or is locked",
                 };
@@ -318,7 +316,10 @@ impl Migrator {
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
         let mut change = Change::begin(placement, map, others).await?;
         change.lock_source(source, &map.advanced((source, locked))).await?;
-        let step_bytes = if self.was_out_of_memory { EXEMPT_STEP_BYTES } else { STEP_BYTES };
+        // A node holds the items of a step twice until it commits. The reserve has room for that.
+        let room =
+            if self.was_out_of_memory { 0 } else { placement.router.memory.reserve_bytes().unwrap_or(STEP_BYTES) };
+        let step_bytes = room.clamp(EXEMPT_STEP_BYTES, STEP_BYTES);
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
             let listing = change.list(source, end).await?;
@@ -348,8 +349,8 @@ impl Migrator {
         if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
             change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
         }
-        // Allow for a slow link, which looks the same as a wait for memory.
-        change.attempt.growth_wait = Some(MEMORY_WAIT + transfer_time(bytes) * (1 << self.failures.min(6)));
+        // The next step after an overdue one is small, so only a slow link needs more time.
+        change.attempt.patience.for_transfer = self.failures;
         change.transfer(source, &items, next).await
     }
 
