@@ -225,8 +225,8 @@ impl Cluster {
         let port = self.new_identity(None).port;
         let mut machines = self.machines.lock();
         let Machine { identity, clock, .. } = &machines[index];
-        // The original's persisted data is of no use to the clone, which is refused.
-        let disk = self.new_disk();
+        // Whichever starts first is the node from then on.
+        let disk = machines[index].disk.as_ref().map(|disk| Arc::new(disk.copy()));
         let numbers = Arc::new(Mutex::new(*identity.numbers.lock()));
         let replica = Machine {
             identity: Identity { port, numbers, ..identity.clone() },

@@ -158,6 +158,16 @@ impl Disk {
         Backup(paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect())
     }
 
+    /// Another disk with the same files.
+    pub fn copy(&self) -> Self {
+        let copy = Self::new(self.persistence, self.loses_marker);
+        for (path, bytes) in self.image().0 {
+            fs::write(copy.path().join(path.file_name().expect("it is a file")), bytes).expect("the disk works");
+        }
+        copy.is_clean.store(self.is_clean.load(Ordering::Relaxed), Ordering::Relaxed);
+        copy
+    }
+
     pub fn restore(&self, image: &Backup) {
         self.image().0.keys().for_each(|path| fs::remove_file(path).expect("the disk works"));
         image.0.iter().for_each(|(path, bytes)| fs::write(path, bytes).expect("the disk works"));
