@@ -24,8 +24,8 @@ const VALUE_BYTES: usize = 4096;
 /// The pause between two writes, and how long one may take.
 const PERIOD_MS: u64 = 6;
 const LATENCY_MS_MAX: u64 = 3_000;
-/// An absence is short if the other clients add fewer entries than this to the writes of this one.
-const SHORT_ENTRIES_MAX: u64 = 200;
+/// An absence is short if the logs of no node grow by more than it may retain for absent replicas.
+const SHORT_BYTES_MAX: usize = LIMIT_BYTES / 32 * 3;
 const POLL_PERIOD: Duration = Duration::from_micros(500);
 const PROMISE: &str = "a full cache keeps its keys and takes writes";
 
@@ -132,16 +132,14 @@ async fn strike(cluster: &Arc<Cluster>, writer: &mut Writer<'_>, index: usize, t
 
 /// The node must catch up from the log.
 async fn pause_briefly(cluster: &Arc<Cluster>, writer: &mut Writer<'_>, node: &Node) {
-    let entries = || {
-        let last = |id| {
-            cluster.network.nodes().iter().filter_map(|it| it.member.routes.partitions().by_id(id).last_applied()).max()
-        };
-        node.member.routes.partitions().iter().filter_map(|it| Some(last(it.id())?.index)).sum::<u64>()
-    };
-    let before = entries();
+    let (healthy, mut logged_bytes) = (writer.nodes.clone(), 0);
     current().pause(node.pid);
-    writer.write(LIMIT_BYTES / 16, 30).await;
-    let is_short = entries() - before < SHORT_ENTRIES_MAX;
+    tokio::select! {
+        biased;
+        () = writer.write(LIMIT_BYTES / 16, 30) => {}
+        () = measure_logs(&healthy, &mut logged_bytes) => {}
+    }
+    let is_short = logged_bytes <= SHORT_BYTES_MAX;
     cluster.mend();
     // A deposed leader that has run a script needs a resync, however short its pause.
     let has_diverged = AtomicBool::new(false);
@@ -152,6 +150,20 @@ async fn pause_briefly(cluster: &Arc<Cluster>, writer: &mut Writer<'_>, node: &N
     };
     if until(ms(700), gets_snapshot).await.is_some() && is_short && !has_diverged.into_inner() {
         cluster.network.judge.report(PROMISE, "a short pause costs a snapshot".into());
+    }
+}
+
+/// Keeps `most_bytes` at the largest growth of any node's logs, without what compaction takes away.
+async fn measure_logs(nodes: &[Arc<Node>], most_bytes: &mut usize) {
+    let sizes = |node: &Arc<Node>| Vec::from_iter(node.member.routes.partitions().iter().map(|it| it.log_bytes()));
+    let mut logs = Vec::from_iter(nodes.iter().map(|node| (node, sizes(node), 0)));
+    loop {
+        sleep(POLL_PERIOD).await;
+        for (node, last, grown) in &mut logs {
+            let before = std::mem::replace(last, sizes(node));
+            *grown += last.iter().zip(before).map(|(now, before)| now.saturating_sub(before)).sum::<usize>();
+            *most_bytes = (*most_bytes).max(*grown);
+        }
     }
 }
 
