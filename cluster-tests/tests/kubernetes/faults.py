@@ -23,6 +23,8 @@ class Faults(Release):
         self.settled(1)
         self.scale(3)
         self.settled(3)
+        # A new replica survives a crash only after its first checkpoint, and the first pod's copy will be lost.
+        wait_until("all pods have a checkpoint", lambda: self.ask(self.pod(0), ["SAVE"]) == ["+OK"])
         self.write_keys()
         self.set_api(False)
         for number in range(3):
