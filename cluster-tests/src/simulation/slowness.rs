@@ -9,12 +9,14 @@ use super::network::{Lag, below, chance};
 use super::node::Node;
 use super::runtime::{ENV, Pid, current, ms, sleep, spawn_on};
 use crate::process::Value;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use larder_base::ids::NodeNo;
 use larder_cluster::reconciler::ReconcilerNode;
 use larder_engine::node::SlowCause;
+use larder_keyspace::transactions::LockMode;
 use larder_metadata::{MetadataCommand, MetadataError};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The promised time after which the other nodes are as quick as before.
@@ -149,10 +151,26 @@ fn leads(cluster: &Cluster, no: NodeNo) -> bool {
     cluster.network.node(no).is_some_and(|node| node.member.routes.partitions().iter().any(|it| it.leads()))
 }
 
+/// Whether a transaction that this node coordinates has locked a whole partition.
+fn locks_whole_partition(cluster: &Cluster, no: NodeNo) -> bool {
+    cluster.network.nodes().iter().flat_map(|node| node.member.routes.partitions().iter()).any(|partition| {
+        partition.lock().keyspace.transactions().holder(LockMode::Exclusive).is_some_and(|id| id.node == no)
+    })
+}
+
 /// Runs a client at each node, and returns the 99th percentile of the latency at those other than `troubled`. That one
-/// only reads, which earns it a read lease.
+/// only reads, which earns it a read lease. Waits for the locks of its other clients do not count.
 async fn p99_elsewhere(cluster: &Cluster, troubled: NodeNo, time_ms: u64, pause_ms_max: u64) -> Duration {
     let end_ns = current().now_ns() + time_ms * 1_000_000;
+    let locked_ns = AtomicU64::new(0);
+    let watch_locks = async {
+        while current().now_ns() < end_ns {
+            if locks_whole_partition(cluster, troubled) {
+                locked_ns.store(current().now_ns(), Relaxed);
+            }
+            sleep(ms(5)).await;
+        }
+    };
     let client = async |node: Arc<Node>| {
         let (no, mut line, mut latencies_ns) = (node.member.me.node, node.connect(PORT), Vec::new());
         while current().now_ns() < end_ns {
@@ -163,7 +181,7 @@ async fn p99_elsewhere(cluster: &Cluster, troubled: NodeNo, time_ms: u64, pause_
             };
             let (reply, sent_ns, returned_ns) = ask_words(cluster, &mut line, &[command], 10_000).await;
             if no != troubled {
-                latencies_ns.push(returned_ns - sent_ns);
+                latencies_ns.extend((locked_ns.load(Relaxed) < sent_ns).then_some(returned_ns - sent_ns));
                 if matches!(reply.as_deref(), None | Some([Value::Error(_)])) {
                     cluster.network.judge.report(PROMISE, format!("node {no} answers {reply:?}"));
                 }
@@ -172,7 +190,8 @@ async fn p99_elsewhere(cluster: &Cluster, troubled: NodeNo, time_ms: u64, pause_
         }
         latencies_ns
     };
-    let mut latencies_ns = join_all(cluster.network.nodes().into_iter().map(client)).await.concat();
+    let mut latencies_ns =
+        join(join_all(cluster.network.nodes().into_iter().map(client)), watch_locks).await.0.concat();
     latencies_ns.sort_unstable();
     Duration::from_nanos(latencies_ns.get(latencies_ns.len() * 99 / 100).copied().unwrap_or(0))
 }
