@@ -49,7 +49,7 @@ pub trait MemoryGate: Send + Sync + 'static {
         true
     }
 
-    /// The bytes that eviction keeps free; `None` without a limit.
+    /// The bytes that eviction keeps free; `None` if no node is known to have a limit.
     fn reserve_bytes(&self) -> Option<usize> {
         None
     }
@@ -168,7 +168,7 @@ impl MemoryGate for Maintenance {
     }
 
     fn reserve_bytes(&self) -> Option<usize> {
-        (self.budget().limit_bytes() != 0).then(|| self.budget().reserve_bytes())
+        self.budget().knows_limits().then(|| self.budget().reserve_bytes())
     }
 
     fn durability(&self) -> Durability {

@@ -28,18 +28,18 @@ const COMMIT_GRACE_NS: u64 = 500_000_000;
 const MEMORY_WAIT: Duration = Duration::from_millis(1500);
 const DOUBLINGS_MAX: u32 = 6;
 
-/// How often the parts of that wait are doubled after earlier attempts. A slow link and a long queue for a lock look
-/// the same as a wait for memory, and must not abort every attempt.
+/// How that wait is extended after earlier attempts. A slow link, overload and a long queue for a lock look the same as
+/// a wait for memory, and must not abort every attempt.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Patience {
-    pub for_memory: u32,
-    pub for_transfer: u32,
+    pub at_least: Duration,
+    /// How often the time for the bytes is doubled.
+    pub doublings: u32,
 }
 
 impl Patience {
     fn wait_for(self, bytes: usize) -> Duration {
-        let doubled = |time: Duration, doublings: u32| time * (1 << doublings.min(DOUBLINGS_MAX));
-        doubled(MEMORY_WAIT, self.for_memory) + doubled(transfer_time(bytes), self.for_transfer)
+        self.at_least.max(MEMORY_WAIT + transfer_time(bytes) * (1 << self.doublings.min(DOUBLINGS_MAX)))
     }
 }
 
@@ -216,7 +216,7 @@ impl<'a> Attempt<'a> {
                 partition = self.until_leaderless(steps) => Err(AbortReason::HeldUp(partition)),
             }
         });
-        if !may_hold_locks || !steps.iter().any(|step| step.batch.denyoom) {
+        if !may_hold_locks || !steps.iter().any(|step| step.batch.denyoom) || router.memory.reserve_bytes().is_none() {
             return delivery.await;
         }
         let wait = self.patience.wait_for(steps.iter().map(|step| step.batch.bytes.len()).sum());

@@ -21,7 +21,7 @@ pub(crate) mod validated_read;
 pub(crate) mod workspace;
 
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
-use crate::commit::attempt::{Attempt, Patience};
+use crate::commit::attempt::Attempt;
 use crate::commit::{AbortReason, Resolver};
 use crate::placement::KeyPlacement;
 use crate::replies::busy;
@@ -94,8 +94,8 @@ pub struct AttemptHistory {
     map: Arc<KeyMap>,
     conflicts: u32,
     aborts: u32,
-    /// The number of attempts that were [overdue](AbortReason::Overdue).
-    overdue: u32,
+    /// How long the last [overdue](AbortReason::Overdue) attempt took.
+    overdue_ns: u64,
     /// Whether partitions are locked one after the other.
     is_ordered: bool,
     /// Whether whole partitions are locked.
@@ -126,7 +126,7 @@ impl AttemptHistory {
             map,
             conflicts: 0,
             aborts: 0,
-            overdue: 0,
+            overdue_ns: 0,
             is_ordered: false,
             is_exclusive: false,
             anticipates: true,
@@ -144,8 +144,16 @@ impl AttemptHistory {
 
     fn begin_attempt<'a>(&self, resolver: &'a Arc<Resolver>, intent: Intent) -> Attempt<'a> {
         let mut attempt = Attempt::begin(resolver, intent);
-        attempt.patience = Patience { for_memory: self.overdue, for_transfer: self.overdue };
+        attempt.patience.at_least = Duration::from_nanos(2 * self.overdue_ns);
         attempt
+    }
+
+    fn note_abort(&mut self, reason: AbortReason, router: &Router) {
+        match reason {
+            AbortReason::Aborted if router.routes.is_current(&self.map) => self.aborts += 1,
+            AbortReason::Overdue => self.overdue_ns = router.now().boot_ns - self.attempt_begun_ns,
+            _ => {}
+        }
     }
 
     /// Whether the next attempt is aborted if a key expires under its locks. With skewed clocks, a key whose short TTL
@@ -262,9 +270,7 @@ impl Coordinator {
                     Err(AbortReason::Failed(failure)) => return Delivery::Failed(failure),
                     Err(reason) => reason,
                 };
-                let is_same_map = self.router.routes.is_current(&history.map);
-                history.aborts += u32::from(reason == AbortReason::Aborted && is_same_map);
-                history.overdue += u32::from(reason == AbortReason::Overdue);
+                history.note_abort(reason, &self.router);
                 is_retried |= reason != AbortReason::Restart;
                 if matches!(reason, AbortReason::HeldUp(_) | AbortReason::Aborted) {
                     let now_ns = self.router.now().boot_ns;

@@ -208,6 +208,8 @@ impl Locking<'_> {
         let answers = match demand.anticipates() {
             true => self.attempt.ask_each(requests).await.map_err(|reason| match reason {
                 AbortReason::HeldUp(at) if demand.0.get(&at).is_some_and(|it| !it.is_needed()) => AbortReason::Restart,
+                // The partition that has refused may be one that is not needed. The next attempt anticipates nothing.
+                AbortReason::Failed(Failure::OutOfMemory) => AbortReason::Restart,
                 reason => reason,
             })?,
             false => self.attempt.ask(requests).await?.into_iter().map(Ok).collect(),

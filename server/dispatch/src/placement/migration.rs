@@ -7,7 +7,7 @@
 use super::KeyPlacement;
 use crate::batch::{Failure, own_keys};
 use crate::commit::AbortReason;
-use crate::commit::attempt::Attempt;
+use crate::commit::attempt::{Attempt, Patience};
 use bytes::BytesMut;
 use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
@@ -45,6 +45,8 @@ const LISTINGS_MAX: usize = 32;
 const ITEM_BYTES_MAX: usize = 64 << 20;
 const PINS_MAX: usize = 256;
 const UNPIN_PERIOD_NS: u64 = 2_000_000_000;
+/// How long a pinned item may wait for memory, for each step that has failed before.
+const UNPIN_PATIENCE: Duration = Duration::from_secs(2);
 /// Maximum overlapping migrations before a new plan must wait, and the higher limit once migration has stalled.
 const MIGRATIONS_MAX: usize = 3;
 const STALLED_MIGRATIONS_MAX: usize = 16;
@@ -350,7 +352,7 @@ impl Migrator {
             change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
         }
         // The next step after an overdue one is small, so only a slow link needs more time.
-        change.attempt.patience.for_transfer = self.failures;
+        change.attempt.patience.doublings = self.failures;
         change.transfer(source, &items, next).await
     }
 
@@ -370,6 +372,8 @@ impl Migrator {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
             return Ok(false);
         }
+        // This step cannot be made smaller.
+        change.attempt.patience = Patience { at_least: UNPIN_PATIENCE * self.failures, doublings: self.failures };
         change.transfer(source, &items, next).await.map(|()| true)
     }
 }

@@ -175,7 +175,7 @@ impl MemoryBudget {
     }
 
     /// Whether this node has a limit, or has heard of another one's.
-    pub(crate) fn knows_limits(&self) -> bool {
+    pub fn knows_limits(&self) -> bool {
         self.limit_bytes() != 0 || self.peers.has_limits.load(Relaxed)
     }
 
