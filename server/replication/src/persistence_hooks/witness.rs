@@ -113,7 +113,7 @@ impl RaftState {
         let Testimony { last, voters, .. } = testimony;
         last.is_some_and(|last| last.leader_id.node_id == self.replica.pack())
             && self.is_needed_for(*last, voters, logs)
-            && logs.iter().filter(|log| voters.contains(&log.witness)).count() > voters.len() / 2
+            && voters.iter().filter(|voter| logs.iter().any(|log| log.witness == **voter)).count() > voters.len() / 2
     }
 
     /// Whether this state lacks an `entry` that too few of the other `voters` have, according to their `logs`.
