@@ -77,12 +77,14 @@ impl Running {
         futures::future::join_all(clients).await;
         let Workload { cluster, spans_partitions, .. } = &*workload;
         for (position, node) in (0..).zip(cluster.network.nodes()) {
-            let (query, is_atomic) = (Some(draw_query(&mut stream)), *spans_partitions && position == 0);
+            let (query, mut is_atomic) = (Some(draw_query(&mut stream)), *spans_partitions && position == 0);
             let (no, mut attempts) = (node.member.me.node, 0);
             // A message may still be lost, and the index may have been dropped.
             while cluster.metadata.latest_state().nodes.contains_key(&no)
                 && let Err(reason) = workload.send(Pipeline { query, is_atomic, ..workload.begin() }, position).await
             {
+                // As in Redis, a node that is full of keys which cannot be evicted queues no commands, not even reads.
+                is_atomic &= !reason.contains("OOM ");
                 attempts += 1;
                 if attempts == 10 {
                     return cluster.network.judge.report("searches succeed at rest", format!("node {no}: {reason}"));
