@@ -2,7 +2,7 @@
 //! loses its position.
 //!
 //! While faults happen, only the leader knows in which order commands began to wait. At rest the order can be enforced:
-//! each client comes only once the leader counts the one before.
+//! each client comes only once the leader counts the one before, and has found nothing for it.
 
 use super::cluster::Cluster;
 use super::extras::ask;
@@ -83,7 +83,7 @@ impl QueueLeader {
     /// Waits until `count` clients are waiting; false if that takes too long.
     async fn await_blocked(&self, count: usize) -> bool {
         for _ in 0..POLLS.0 {
-            if self.partition.waiting().0 == count {
+            if self.partition.waiting().0 == count && !self.partition.has_attempts() {
                 return true;
             }
             sleep(ms(POLLS.1)).await;

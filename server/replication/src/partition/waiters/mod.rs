@@ -444,6 +444,11 @@ impl Partition {
     pub fn waiting(&self) -> (usize, usize) {
         self.read_or_summary(PartitionState::waiting, |summary| summary.waiting)
     }
+
+    /// Whether an attempt for a blocked command is pending or in flight.
+    pub fn has_attempts(&self) -> bool {
+        self.read_or_summary(|state| state.waiters.has_pending() || !state.waiters.is_between_rounds(), |_| true)
+    }
 }
 
 impl PartitionState {
