@@ -142,3 +142,46 @@ pub(crate) fn testify<RT: AsyncRuntime>(group: &Group<RT>, of: ReplicaId, answer
     answer.put_optional_log_id(metrics.last_applied.as_ref().filter(|_| is_stable));
     answer.put_membership(membership.membership());
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::entry::{LeaderId, StoredMembership};
+    use larder_base::ids::{Incarnation, NodeNo};
+
+    fn replica(node: u32) -> ReplicaId {
+        ReplicaId { node: NodeNo(node), incarnation: Incarnation(1) }
+    }
+
+    /// An entry, by its term, the node of its leader and its index.
+    fn entry((term, node, index): (u64, u32, u64)) -> LogId {
+        LogId { leader_id: LeaderId { term, node_id: replica(node).pack() }, index }
+    }
+
+    #[test]
+    fn a_former_leader_abstains_while_its_vote_could_drop_its_own_entries() {
+        let (end, membership) = (entry((2, 1, 9)), StoredMembership::default());
+        let me = replica(1);
+        let state = RaftState { replica: me, vote: None, applied: end, membership, purged: end, entries: Vec::new() };
+        let abstains = |voters: u32, ends: &[(u32, (u64, u32, u64))]| {
+            let testimony = |(node, last): &(u32, _)| Testimony {
+                witness: replica(*node),
+                vote: None,
+                acknowledged: None,
+                last: Some(entry(*last)),
+                committed: Some(end),
+                voters: (1..=voters).map(replica).collect(),
+            };
+            let logs = Vec::from_iter(ends.iter().map(testimony));
+            logs.iter().any(|it| state.could_outvote(it, &logs))
+        };
+        let (same, longer) = ((2, 1, 9), (2, 1, 10));
+        assert!(abstains(3, &[(2, same), (3, longer)]));
+        assert!(!abstains(3, &[(2, longer), (3, longer)]), "both have the entry");
+        assert!(!abstains(3, &[(2, (2, 1, 8)), (3, same)]), "its disk has all entries");
+        assert!(!abstains(3, &[(2, same), (3, (3, 3, 11))]), "it has a successor");
+        assert!(!abstains(3, &[(3, longer)]), "no leader can be elected without it");
+        assert!(!abstains(2, &[(2, longer), (2, longer)]), "a planned voter is asked twice");
+        assert!(abstains(5, &[(2, same), (3, same), (4, longer)]));
+    }
+}
