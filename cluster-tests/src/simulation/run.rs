@@ -99,11 +99,11 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     // The wait for decisions would take most of a run's time.
     let has_awaited_decisions = shape.has(Feature::Sharded) && seed % 16 == 15;
     for _ in 0..LATE_SWITCHES_MAX {
-        cluster.until_transactions_end(has_awaited_decisions).await;
-        cluster.until_nothing_is_proposed().await;
+        cluster.until_idle(has_awaited_decisions).await;
         // Reads of several keys, the final ones too, prompt a merge. It must end like any other.
         if settled.is_ok() && cluster.metadata.latest_state().keys != at_rest.keys {
             settled = cluster.settle().await;
+            cluster.until_idle(has_awaited_decisions).await;
         }
         let latest = cluster.metadata.latest_state();
         if settled.is_err() || read.is_err() || judge.is_broken() || latest.keys.map_epoch == at_rest.keys.map_epoch {

@@ -66,29 +66,21 @@ impl Cluster {
         }
     }
 
-    /// Waits until no node has an entry in flight, such as one for clients that disconnected while they waited in line.
-    /// It gives up after a while: if memory reserved for entries is never released, the memory invariant reports it.
-    pub async fn until_nothing_is_proposed(&self) {
-        const POLLS: usize = 200;
-        for _ in 0..POLLS {
-            let busy =
-                |node: &Arc<Node>| node.member.budget.limit_bytes() > 0 && node.member.budget.in_flight_bytes() > 0;
-            if !self.network.nodes().iter().any(busy) {
-                return;
-            }
-            sleep(ms(5)).await;
-        }
-    }
-
-    /// Waits until no partition has a lock, nor a decision if `with_decisions`. It gives up after a while, and then the
-    /// invariant reports what is left.
-    pub async fn until_transactions_end(&self, with_decisions: bool) {
+    /// Waits for a moment at which no partition has a lock, nor a decision if `with_decisions`, and no node has an entry
+    /// in flight. A migration may begin at rest, too. It gives up after a while, and the invariants report what is left.
+    pub async fn until_idle(&self, with_decisions: bool) {
         let deadline_ns = current().now_ns() + RESOLVE_MS_MAX * 1_000_000;
-        while locks::left_over(&self.network.nodes(), &self.metadata.latest_state(), with_decisions).is_some()
-            && current().now_ns() < deadline_ns
-            && !self.network.judge.is_broken()
-        {
-            sleep(ms(50)).await;
+        let proposes =
+            |node: &Arc<Node>| node.member.budget.limit_bytes() > 0 && node.member.budget.in_flight_bytes() > 0;
+        while current().now_ns() < deadline_ns && !self.network.judge.is_broken() {
+            let nodes = self.network.nodes();
+            let pause_ms = match locks::left_over(&nodes, &self.metadata.latest_state(), with_decisions) {
+                Some(_) => 50,
+                None if nodes.iter().any(proposes) => 5,
+                None => return,
+            };
+            drop(nodes);
+            sleep(ms(pause_ms)).await;
         }
     }
 
