@@ -68,6 +68,14 @@ fn freed_ahead(node: &Node, scene: &Scene<'_>) -> usize {
     node.member.routes.partitions().iter().filter_map(of_partition).sum()
 }
 
+/// The most that a node has yet to compress of what it has just applied. A follower that lagged applies many entries
+/// at once, whose values its leader has compressed long since. They are still in the log beyond its threshold.
+fn uncompressed_bytes(node: &Node) -> usize {
+    let (budget, partitions) = (&node.member.budget, node.member.routes.partitions());
+    let beyond = |it: &Arc<Partition>| it.log_bytes().saturating_sub(budget.log_bytes_max(it.memory_bytes()));
+    if budget.awaits_compression() { partitions.iter().map(beyond).sum() } else { 0 }
+}
+
 impl Invariant for Memory {
     fn name(&self) -> &'static str {
         "memory is counted"
@@ -87,7 +95,8 @@ impl Invariant for Memory {
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.charged_bytes());
             let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
             let added = logs.skip(node.member.metadata.state().initial_partitions().into());
-            let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
+            let added_bytes: usize = added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum();
+            let slack = SLACK_BYTES + added_bytes + uncompressed_bytes(node);
             if std::mem::replace(&mut excuse.used_bytes, used) != used && used > limit {
                 scene.network.judge.note(|| format!("{}; {} are freed ahead", usage(node), freed_ahead(node, scene)));
             }
