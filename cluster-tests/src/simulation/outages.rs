@@ -14,8 +14,9 @@ use super::runtime::{Pid, current, ms, sleep, spawn_on};
 use crate::process::Value;
 use futures::FutureExt;
 use futures::future::join_all;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::disks::CheckpointUrgency;
+use larder_keyspace::transactions::LockMode;
 use larder_replication::partition::Role;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,6 +170,18 @@ pub(super) async fn fail_fast(cluster: &Arc<Cluster>) {
     sleep(ms(5_000)).await;
     let (get, set) = (format!("GET {down}"), format!("SET {down} 1"));
     let other = up.as_ref().unwrap_or(&down);
+    // A transaction keeps its locks while its commit partition is down, and a script with KEYS locks all keys.
+    let is_locked_by_outage = |key: &str| {
+        let is_down =
+            |id: PartitionId| state.partitions[id.index()].voters.iter().filter(|it| is_paused(it.node)).count() > 1;
+        others.iter().any(|node| {
+            let state = node.member.routes.partitions().by_id(partition_of(key, &state)).lock();
+            let all = state.keyspace.transactions();
+            all.holder(LockMode::Exclusive)
+                .and_then(|id| all.lock_of(id))
+                .is_some_and(|it| is_down(it.commit_partition))
+        })
+    };
     for node in &others {
         for commands in [
             &[get.as_str()][..],
@@ -180,7 +193,7 @@ pub(super) async fn fail_fast(cluster: &Arc<Cluster>) {
         ] {
             expect(node, commands, true, 10).await;
         }
-        if let Some(up) = &up {
+        if let Some(up) = up.as_ref().filter(|up| !is_locked_by_outage(up)) {
             expect(node, &[&format!("SET {up} 1")], false, LATENCY_MS_MAX).await;
         }
     }
