@@ -7,6 +7,7 @@ use super::{Evidence, Invariant, Scene};
 use crate::simulation::node::Node;
 use crate::simulation::runtime::{Pid, current};
 use larder_base::ids::PartitionId;
+use larder_keyspace::compression::CompressionMode;
 use larder_replication::partition::{Partition, WorkingKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +18,8 @@ const SLACK_BYTES: usize = 128 * 1024;
 const ADDED_LOG_BYTES: usize = 36 * 1024;
 /// How long a node may take to catch up, to compact its logs, and to have the leaders evict.
 const CATCH_UP_NS: u64 = 1_000_000_000;
+/// A follower that keeps up lacks no more entries than this.
+const LAG_ENTRIES_MIN: u64 = 8;
 
 #[derive(Default)]
 pub struct Memory {
@@ -27,7 +30,7 @@ pub struct Memory {
 #[derive(Default)]
 struct Excuse {
     replicas: BTreeSet<PartitionId>,
-    /// When it last got a replica or was out of touch.
+    /// When it last got a replica, was out of touch or was underestimated.
     since_ns: u64,
     /// What no eviction could free when it had caught up, if it was above its limit then.
     unevictable_bytes: usize,
@@ -68,12 +71,16 @@ fn freed_ahead(node: &Node, scene: &Scene<'_>) -> usize {
     node.member.routes.partitions().iter().filter_map(of_partition).sum()
 }
 
-/// The most that a node has yet to compress of what it has just applied. A follower that lagged applies many entries
-/// at once, whose values its leader has compressed long since. They are still in the log beyond its threshold.
-fn uncompressed_bytes(node: &Node) -> usize {
-    let (budget, partitions) = (&node.member.budget, node.member.routes.partitions());
-    let beyond = |it: &Arc<Partition>| it.log_bytes().saturating_sub(budget.log_bytes_max(it.memory_bytes()));
-    if budget.awaits_compression() { partitions.iter().map(beyond).sum() } else { 0 }
+/// Whether a node that does not compress lags behind one that does. Leaders measure what it has missed at their own
+/// replicas, where that is smaller.
+fn is_underestimated(node: &Node, scene: &Scene<'_>) -> bool {
+    let compresses = |node: &Node| node.member.budget.compressor.mode() != CompressionMode::No;
+    let index = |partition: &Arc<Partition>| partition.last_applied().map(|id| id.index);
+    let is_ahead = |other: &Arc<Node>| {
+        let mut pairs = node.member.routes.partitions().iter().zip(other.member.routes.partitions().iter());
+        pairs.any(|(own, theirs)| index(own).is_some_and(|own| index(theirs) > Some(own + LAG_ENTRIES_MIN)))
+    };
+    !compresses(node) && scene.nodes.iter().filter(|other| compresses(other)).any(is_ahead)
 }
 
 impl Invariant for Memory {
@@ -89,14 +96,13 @@ impl Invariant for Memory {
             let has_items = partitions.filter(|partition| partition.last_applied().is_some());
             let before = std::mem::replace(&mut excuse.replicas, has_items.map(|partition| partition.id()).collect());
             let is_out_of_touch = scene.nodes.iter().any(|other| !scene.network.reaches(other.member.me.node, me));
-            if is_out_of_touch || !excuse.replicas.is_subset(&before) {
+            if is_out_of_touch || is_underestimated(node, scene) || !excuse.replicas.is_subset(&before) {
                 excuse.since_ns = now_ns;
             }
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.charged_bytes());
             let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
             let added = logs.skip(node.member.metadata.state().initial_partitions().into());
-            let added_bytes: usize = added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum();
-            let slack = SLACK_BYTES + added_bytes + uncompressed_bytes(node);
+            let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
             if std::mem::replace(&mut excuse.used_bytes, used) != used && used > limit {
                 scene.network.judge.note(|| format!("{}; {} are freed ahead", usage(node), freed_ahead(node, scene)));
             }

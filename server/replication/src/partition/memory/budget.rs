@@ -105,7 +105,7 @@ impl MemoryBudget {
     }
 
     /// Whether compression is about to free memory on this node, so that an entry should wait even without eviction.
-    pub fn awaits_compression(&self) -> bool {
+    pub(crate) fn awaits_compression(&self) -> bool {
         self.expects_compression()
             && self.limit_bytes() > 0
             && self.charged_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64
