@@ -66,8 +66,9 @@ impl Cluster {
         }
     }
 
-    /// Waits for a moment at which no partition has a lock, nor a decision if `with_decisions`, and no node has an entry
-    /// in flight. A migration may begin at rest, too. It gives up after a while, and the invariants report what is left.
+    /// Waits for a moment at which no partition has a lock, nor a decision if `with_decisions`, and no node has an
+    /// entry in flight. A migration may begin at rest, too. It gives up after a while, and the invariants report what
+    /// is left.
     pub async fn until_idle(&self, with_decisions: bool) {
         let deadline_ns = current().now_ns() + RESOLVE_MS_MAX * 1_000_000;
         let proposes =

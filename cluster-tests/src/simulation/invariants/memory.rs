@@ -20,10 +20,14 @@ const ADDED_LOG_BYTES: usize = 36 * 1024;
 const CATCH_UP_NS: u64 = 1_000_000_000;
 /// A follower that keeps up lacks no more entries than this.
 const LAG_ENTRIES_MIN: u64 = 8;
+/// Compression that saves more than this between two inspections can use up the slack before the next memory report.
+const BURST_BYTES: u64 = SLACK_BYTES as u64 / 4;
 
 #[derive(Default)]
 pub struct Memory {
     nodes: BTreeMap<Pid, Excuse>,
+    /// The most that compression saved on any node at the last inspection.
+    saved_bytes: u64,
 }
 
 /// Why a process may exceed its limit.
@@ -71,16 +75,16 @@ fn freed_ahead(node: &Node, scene: &Scene<'_>) -> usize {
     node.member.routes.partitions().iter().filter_map(of_partition).sum()
 }
 
-/// Whether a node that does not compress lags behind one that does. Leaders measure what it has missed at their own
-/// replicas, where that is smaller.
-fn is_underestimated(node: &Node, scene: &Scene<'_>) -> bool {
+/// Whether leaders take a node that does not compress for smaller than it is. They measure it at their own replicas,
+/// and learn the difference from its reports. These are late if it lags, or if the others `have_just_compressed`.
+fn is_underestimated(node: &Node, scene: &Scene<'_>, have_just_compressed: bool) -> bool {
     let compresses = |node: &Node| node.member.budget.compressor.mode() != CompressionMode::No;
     let index = |partition: &Arc<Partition>| partition.last_applied().map(|id| id.index);
     let is_ahead = |other: &Arc<Node>| {
         let mut pairs = node.member.routes.partitions().iter().zip(other.member.routes.partitions().iter());
         pairs.any(|(own, theirs)| index(own).is_some_and(|own| index(theirs) > Some(own + LAG_ENTRIES_MIN)))
     };
-    !compresses(node) && scene.nodes.iter().filter(|other| compresses(other)).any(is_ahead)
+    !compresses(node) && (have_just_compressed || scene.nodes.iter().filter(|other| compresses(other)).any(is_ahead))
 }
 
 impl Invariant for Memory {
@@ -89,6 +93,8 @@ impl Invariant for Memory {
     }
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+        let saved = scene.nodes.iter().map(|node| node.member.budget.compressor.stats().saved_bytes).max().unwrap_or(0);
+        let have_just_compressed = saved > std::mem::replace(&mut self.saved_bytes, saved) + BURST_BYTES;
         for node in scene.nodes.iter().filter(|node| node.member.budget.limit_bytes() > 0) {
             let (me, now_ns) = (node.member.me.node, current().now_ns());
             let excuse = self.nodes.entry(node.pid).or_insert_with(|| Excuse { since_ns: now_ns, ..Excuse::default() });
@@ -96,7 +102,10 @@ impl Invariant for Memory {
             let has_items = partitions.filter(|partition| partition.last_applied().is_some());
             let before = std::mem::replace(&mut excuse.replicas, has_items.map(|partition| partition.id()).collect());
             let is_out_of_touch = scene.nodes.iter().any(|other| !scene.network.reaches(other.member.me.node, me));
-            if is_out_of_touch || is_underestimated(node, scene) || !excuse.replicas.is_subset(&before) {
+            if is_out_of_touch
+                || is_underestimated(node, scene, have_just_compressed)
+                || !excuse.replicas.is_subset(&before)
+            {
                 excuse.since_ns = now_ns;
             }
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.charged_bytes());
