@@ -54,6 +54,8 @@ pub enum Persistence {
 }
 
 const MARKER_FILE: &str = "restart.json";
+/// Position of the format version in a segment header.
+const FORMAT_AT: usize = 7;
 /// Position of the kernel's boot id in a segment header.
 const BOOT_ID: std::ops::Range<usize> = 9..25;
 
@@ -280,6 +282,8 @@ impl Disk {
             DiskDamage::Damaged(victim) => {
                 if let Some(bytes) = chosen(victim).and_then(|path| files.get_mut(&path)) {
                     let at = bytes.len() * place / 1000;
+                    // A node takes such a file for that of a later version, and does not start without an operator.
+                    let at = if at == FORMAT_AT { at - 1 } else { at };
                     bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= 0x55);
                 }
             }
