@@ -132,7 +132,8 @@ impl Invariant for Memory {
         // never decided.
         let members = evidence.nodes.iter().filter(|node| evidence.metadata.nodes.contains_key(&node.member.me.node));
         for node in members {
-            let mut held = node.member.budget.working_memory().held(WorkingKind::Searches);
+            let dictionaries = node.member.budget.compressor.memory_bytes();
+            let mut held = dictionaries + node.member.budget.working_memory().held(WorkingKind::Searches);
             for partition in node.member.routes.partitions().iter() {
                 let (shown, log) = (partition.memory_bytes(), partition.log_bytes());
                 let mut state = partition.lock();
