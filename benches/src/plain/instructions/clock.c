@@ -28,6 +28,7 @@ static const int64_t READING = 1001;
 static const int64_t RUNNING = 0;
 static const volatile int64_t *held = &RUNNING;
 static _Atomic int64_t last_reading;
+static _Atomic int64_t last_cpu_time;
 static int64_t realtime_ahead, boottime_ahead;
 static long (*real_syscall)(long, ...);
 
@@ -45,6 +46,13 @@ static int64_t now(void) {
 }
 
 static int64_t reading(void) { return last_reading = now() + READING; }
+
+// The process uses no CPU time while the clocks are held. Otherwise it would seem to saturate its core, and would
+// profile its partitions from a moment on that depends on the machine.
+static int64_t cpu_time(void) {
+    if (*held == RUNNING) last_cpu_time = real(CLOCK_PROCESS_CPUTIME_ID);
+    return last_cpu_time;
+}
 
 // Other libraries may read a clock before the constructor has run.
 __attribute__((constructor)) static void start(void) {
@@ -65,6 +73,7 @@ int clock_gettime(clockid_t clock, struct timespec *out) {
     case CLOCK_MONOTONIC: time = reading(); break;
     case CLOCK_BOOTTIME: time = reading() + boottime_ahead; break;
     case CLOCK_REALTIME: time = reading() + realtime_ahead; break;
+    case CLOCK_PROCESS_CPUTIME_ID: time = cpu_time(); break;
     default: return real_syscall(SYS_clock_gettime, clock, out);
     }
     *out = (struct timespec){time / SECOND, time % SECOND};
