@@ -167,3 +167,18 @@ fn load_and_call(mut wire: Wire) {
     exec(&mut wire, &["set k 1", load, "get k", "fcall f 0"]);
     wire.expect(b"*4\r\n+OK\r\n$3\r\nlib\r\n$1\r\n1\r\n:2\r\n");
 }
+
+#[test]
+fn an_outage_is_reported_without_waiting_for_a_change_of_mode() {
+    let (together, spread) = (Node::alone(&[]), Node::spread(&[]));
+    for (node, mut wire, commands) in [
+        (&together, merged(&together), &["dbsize", "keys *", "scan 0", "flushall"][..]),
+        (&spread, spread.connect(), &["dbsize", "keys *", "randomkey"]),
+    ] {
+        let _changing = node.dispatcher.router.mode_lock.blocking_write();
+        node.routes.partitions()[0].availability.pass(1, 0);
+        for command in commands {
+            wire.ask(format!("{command}\r\n").as_bytes(), b"-CLUSTERDOWN The cluster is down\r\n");
+        }
+    }
+}

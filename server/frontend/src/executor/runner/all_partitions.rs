@@ -48,6 +48,7 @@ impl Runner {
             self.dispatcher.stats.traffic.lock().node_by_node += 1;
         }
         let dispatcher = Arc::clone(&self.dispatcher);
+        self.refuse_in_outage(entry)?;
         if entry.is_write() {
             Box::pin(dispatcher.placement.until_repaired())
                 .await
@@ -58,13 +59,7 @@ impl Runner {
         let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
         let mut has_migrated = false;
         loop {
-            self.read_key_map();
-            let mut asked = (0..self.cached.map.partition_count()).map(PartitionId);
-            // Otherwise it would wait for the locks that the outage has left in other partitions.
-            let asks_all = needs_still_keys && !entry.is_scan() && !self.cached.map.is_single;
-            if asks_all && asked.any(|id| dispatcher.routes.is_down(id)) {
-                return Err(dispatcher.router.rejection(Failure::Down, 0));
-            }
+            self.refuse_in_outage(entry)?;
             if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
                 drop(suspension.take());
                 suspension = dispatcher.placement.suspend_migration().await;
@@ -86,6 +81,18 @@ impl Runner {
             }
             out.truncate(mark);
         }
+    }
+
+    /// Reads the key map, and fails if a cluster-wide command needs a partition that is known to be down. Otherwise it
+    /// would wait for what the outage holds up: a change of mode, or locks in other partitions.
+    fn refuse_in_outage(&mut self, entry: &CommandEntry) -> Result<(), Rejection> {
+        self.read_key_map();
+        let asks_all = self.cached.map.is_single || matches!(entry.spec.handler, Handler::ReadAll(..));
+        let is_cluster_wide = port_of(entry, self.session.port) == PortKind::Client;
+        if is_cluster_wide && asks_all && self.scope(entry).into_iter().any(|id| self.dispatcher.routes.is_down(id)) {
+            return Err(self.dispatcher.router.rejection(Failure::Down, 0));
+        }
+        Ok(())
     }
 
     /// Runs a command on a search index, which covers the whole cluster on either port.
