@@ -100,9 +100,9 @@ impl Liveness {
         partition.leads() && partition.may_answer_alone((self.env.boot_ns)())
     }
 
-    /// Whether the local replica [has its lease](Self::has_lease) and replies, which a quarantined one does not.
+    /// Whether the local replica [has its lease](Self::has_lease) and [takes steps](takes_steps).
     pub(crate) fn serves(&self, partition: &Partition) -> bool {
-        self.has_lease(partition) && !is_quarantined(partition)
+        self.has_lease(partition) && takes_steps(partition)
     }
 
     /// Resolves once a partition has twice in a row had no leader that [serves](Self::serves) it. A coordinator must
@@ -126,7 +126,7 @@ impl Liveness {
     pub fn is_responsive(&self, id: PartitionId, now_ns: u64) -> bool {
         let partition = self.routes.partitions().by_id(id);
         now_ns < self.responsive[id.index()].load(Relaxed)
-            || partition.leads() && partition.may_answer_alone(now_ns) && !is_quarantined(partition)
+            || partition.leads() && partition.may_answer_alone(now_ns) && takes_steps(partition)
             || planted(Bug::CommitPartitionIsNotProbed)
     }
 
@@ -156,4 +156,10 @@ impl Liveness {
     pub(crate) async fn agrees(&self, node: NodeNo, partition: PartitionId, question: ForwardKind) -> bool {
         matches!(self.probe(node, partition, question).await, Some(SubBatchOutcome::Applied(_)))
     }
+}
+
+/// Whether a leader answers the steps of transactions. It does not during a quarantine, nor while its new generation
+/// has too few voters.
+fn takes_steps(partition: &Partition) -> bool {
+    !is_quarantined(partition) && !partition.is_rebuilding()
 }

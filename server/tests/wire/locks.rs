@@ -185,3 +185,15 @@ fn a_commit_fails_once_a_key_that_was_seen_has_expired() {
         |deadline: u64| forward(&node, &COMMIT, &[&ID.to_bytes(), &intent.to_bytes(), &[0], &deadline.to_le_bytes()]);
     assert_eq!([commit(clock::unix_ms() - 1000), commit(u64::MAX)], ["", "+OK\r\n"]);
 }
+
+#[test]
+fn a_coordinator_learns_that_a_new_generation_grants_no_locks_yet() {
+    let node = Node::spread(&[]);
+    let serves = || {
+        let probe = Forward::new(PartitionId(0), ForwardKind::HasLease, bytes::Bytes::new(), 0);
+        matches!(node.block_on(node.dispatcher.serve_forward(probe, ID.node)), SubBatchOutcome::Applied(_))
+    };
+    assert!(serves());
+    node.routes.partitions()[0].set_rebuilding(true);
+    assert!(!serves());
+}

@@ -275,12 +275,11 @@ impl Coordinator {
                 if matches!(reason, AbortReason::HeldUp(_) | AbortReason::Aborted) {
                     let now_ns = self.router.now().boot_ns;
                     let is_down = |id| self.router.partition(id).availability.is_down();
-                    if matches!(reason, AbortReason::HeldUp(id) if is_down(id))
-                        || now_ns >= *give_up_ns.get_or_insert(now_ns + PATIENCE_NS)
-                    {
+                    let give_up_ns = *give_up_ns.get_or_insert(now_ns + PATIENCE_NS);
+                    if matches!(reason, AbortReason::HeldUp(id) if is_down(id)) || now_ns >= give_up_ns {
                         return Delivery::Failed(Failure::Down);
                     }
-                    (self.router.env.sleep)(RETRY_PAUSE).await;
+                    self.pause_after(reason, give_up_ns).await;
                 }
                 if let Err(failure) = self.recover_from(reason, split.as_ref(), &mut history).await {
                     return Delivery::Failed(failure);
@@ -320,6 +319,18 @@ impl Coordinator {
             // The mode has changed since the keys were watched in several partitions.
             _ => Delivery::Dirty,
         })
+    }
+
+    /// Pauses before the next attempt. It also waits for the voters of a new generation that has held up the last one,
+    /// at most until `give_up_ns`: each attempt would lock the keys of the other partitions in vain.
+    async fn pause_after(&self, reason: AbortReason, give_up_ns: u64) {
+        let is_rebuilding = || matches!(reason, AbortReason::HeldUp(id) if self.router.partition(id).is_rebuilding());
+        loop {
+            (self.router.env.sleep)(RETRY_PAUSE).await;
+            if !is_rebuilding() || self.router.now().boot_ns >= give_up_ns {
+                return;
+            }
+        }
     }
 
     /// Prepares the next attempt. Holds no lock meanwhile, so a partition that is down stops no other keys.
