@@ -162,7 +162,7 @@ fn a_long_reply_is_held_once() {
     let before = peak_bytes(&cluster[0]).unwrap_or(0);
     let reply = client.words(&format!("MGET{}", " a".repeat(130))).unwrap();
     assert!(matches!(reply, Value::Array(Some(values)) if values.len() == 130));
-    let taken = peak_bytes(&cluster[0]).unwrap_or(0) - before;
+    let taken = peak_bytes(&cluster[0]).unwrap_or(0).saturating_sub(before);
     assert!(taken < 180 * MIB, "{} MiB", taken / MIB);
 }
 

@@ -136,7 +136,8 @@ fn stuck_clients_take_little_memory(commands: &[&str]) {
         cluster[node]
             .wait_view(View::Reply("INFO stats"), "some are closed", |info| !info.contains("evicted_clients:0"));
         assert_eq!(cluster[node].ask("LRANGE list 0 -1").elements().len(), 1000);
-        let grown = [0, 1, 2].map(|node| (peak_resident_bytes(&cluster, node) - before[node]) / MIB);
+        // Linux updates the peak lazily, so it can fall when pages are reclaimed.
+        let grown = [0, 1, 2].map(|node| peak_resident_bytes(&cluster, node).saturating_sub(before[node]) / MIB);
         assert!(grown.iter().all(|mib| *mib < 48), "{grown:?} MiB with clients at {node}; {leader} leads");
     }
 }
