@@ -198,11 +198,13 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
         eval(&mut client, "while true do end", &["0"]).expect("a reply")
     });
     let mut other = cluster[2].connect().unwrap();
-    // A follower that got a read lease before the script began would answer a read.
-    wait_until("others learn that it is busy", LIMIT, || match other.words("DEL any").unwrap() {
-        Value::Error(error) if error.starts_with("BUSY") => Ok(()),
-        reply => Err(format!("{reply:?}")),
-    });
+    // A write that arrives before the script begins may be queued behind it, and a follower may answer a read.
+    for command in ["PING", "DEL any"] {
+        wait_until("others learn that it is busy", LIMIT, || match other.words(command).unwrap() {
+            Value::Error(error) if error.starts_with("BUSY") => Ok(()),
+            reply => Err(format!("{command}: {reply:?}")),
+        });
+    }
     other.words("MULTI").unwrap();
     other.words("SET any 1").unwrap();
     let refused = other.words("EXEC").unwrap();
