@@ -16,8 +16,9 @@ pub const VALUE_BYTES: usize = 64;
 /// Without load, the clock advances in these steps, and the nodes get the real time of `REST` for each.
 const IDLE_STEP: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_millis(30);
-/// The waves before a count. In their time, followers get read leases, and replicas notice that they are busy.
-const REHEARSED_WAVES: u32 = 40;
+/// The waves before a count. In their time, followers get read leases, and replicas notice that they are busy. They
+/// read almost every key, since the cost of reporting a key's first read depends on the phase of each node's timers.
+const REHEARSED_WAVES: u32 = 200;
 
 /// How a cluster is started.
 #[derive(Clone, Copy)]
