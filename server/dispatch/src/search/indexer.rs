@@ -14,9 +14,13 @@ use larder_search::index::{self, Meter, Policy, Sacrifice};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 const EVICTION_PAUSE: Duration = Duration::from_millis(1);
+/// No optional TEXT index is begun for this long after one was dropped for memory. Its size is only estimated, so it
+/// could otherwise be begun and dropped without a pause.
+const REBUILD_PAUSE_NS: u64 = 100_000_000;
 /// A TEXT field counts as used for this long after a query.
 const USE_MS: u64 = 3_600_000;
 /// Queries after which a TEXT field that stays in use may get a permanent index. Manual queries stay below this.
@@ -27,6 +31,8 @@ pub(super) struct Indexer {
     pub pacer: Pacer,
     /// The indexes for which the warning about a scanned TEXT field has been logged.
     warned: Mutex<BTreeSet<u64>>,
+    /// The boot time at which the [pause](REBUILD_PAUSE_NS) ends.
+    rebuilds_from_ns: AtomicU64,
 }
 
 /// The most working memory that the indexes of TEXT fields may take.
@@ -40,7 +46,8 @@ struct Room {
 
 impl Indexer {
     pub fn new(router: &Arc<Router>) -> Self {
-        Self { router: Arc::clone(router), pacer: Pacer::default(), warned: Mutex::default() }
+        let (pacer, warned, rebuilds_from_ns) = Default::default();
+        Self { router: Arc::clone(router), pacer, warned, rebuilds_from_ns }
     }
 
     /// Gives each replica one slice. Returns whether more is left to do.
@@ -52,10 +59,11 @@ impl Indexer {
         let now = env.unix_ms();
         searches.uses.lock().retain(|(id, _), it| now.abs_diff(it.last) < USE_MS && catalog.by_id(*id).is_some());
         let used = searches.uses.lock().keys().copied().collect();
+        let is_paused = (env.boot_ns)() < self.rebuilds_from_ns.load(Relaxed);
+        let (unused_bytes_max, used_bytes_max) = if is_paused { (0, 0) } else { (room.unused, room.used) };
         let slices = self.each_replica(|keyspace| {
             // Reload the catalog: with an older one, maintenance would drop a shard that a search has just created.
             let (catalog, memory) = (&node.search_catalog(), &searches.memory);
-            let (unused_bytes_max, used_bytes_max) = (room.unused, room.used);
             let policy = Policy { catalog, full: &full, used: &used, memory, unused_bytes_max, used_bytes_max, now };
             index::maintain(keyspace, &policy, &Meter::new(slice_cost(&**node), env.boot_ns, u64::MAX))
         });
@@ -123,8 +131,14 @@ impl Indexer {
                 continue;
             }
             let affected = self.each_replica(|keyspace| index::shed(keyspace, sacrifice, &is_short)).await;
-            if matches!(sacrifice, Sacrifice::UnfinishedFields | Sacrifice::UsedFields) {
-                affected.into_iter().flatten().flatten().for_each(|id| self.warn_of_scans(catalog, id));
+            let were_used = matches!(sacrifice, Sacrifice::UnfinishedFields | Sacrifice::UsedFields);
+            for id in affected.into_iter().flatten().flatten() {
+                if were_used || sacrifice == Sacrifice::UnusedFields {
+                    self.rebuilds_from_ns.store((self.router.env.boot_ns)() + REBUILD_PAUSE_NS, Relaxed);
+                }
+                if were_used {
+                    self.warn_of_scans(catalog, id);
+                }
             }
         }
     }
