@@ -37,6 +37,8 @@ pub(crate) enum Stage {
     Registering,
     /// It was admitted and waits for the metadata state, which the other nodes send to its peer address.
     Following,
+    /// It has the metadata state, and opens its checkpoint and its write-ahead log.
+    Opening,
 }
 
 /// What is known once the local metadata replica is open.
@@ -114,6 +116,7 @@ impl Waiting {
                  {}: can they reach it there?",
                 member.returning.place.peer
             ),
+            (Stage::Opening, _) => "for its data directory to be read".to_owned(),
             _ => "for its start to end".to_owned(),
         };
         format!("it has no place in a cluster yet: it waits {what}")
@@ -265,6 +268,13 @@ mod tests {
         waiting.enter(Stage::Joining(vec![(at(1), "no answer".into()), (at(2), "later".into())]));
         let reason = waiting.reason();
         assert!(reason.ends_with("to be admitted by cache:1 (no answer) or cache:2 (later)"), "{reason}");
+    }
+
+    #[test]
+    fn a_slow_disk_is_not_blamed_on_the_network() {
+        let waiting = Waiting::default();
+        waiting.enter(Stage::Opening);
+        assert!(waiting.reason().ends_with("it waits for its data directory to be read"));
     }
 
     #[test]

@@ -306,6 +306,7 @@ impl Startup {
         // Once it has this registration, the local metadata state has everything committed during the node's absence,
         // such as user changes.
         let state = until_state(&metadata, |state| is_registered(state, &registration)).await;
+        config.waiting.enter(Stage::Opening);
         if origin == StartKind::Joined {
             agree_with_members(&peers, &config, &state).await;
         }
