@@ -273,6 +273,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 || planted(Bug::ReplicaBeginsUnderItsOldId),
             "a replica that has lost its log uses its Raft id again"
         );
+        debug_assert!(
+            !is_empty || self.partition(id).last_applied().is_none(),
+            "an empty replica begins with the entries of an earlier one"
+        );
         self.startup_checkpoint().filter(|_| !is_empty).inspect(|stored| stored.outlive(id));
         let begun =
             Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, replica, start);
@@ -322,6 +326,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let group = self.slots[id.index()].group.write().take();
         if let Some(group) = group {
             group.stop().await;
+            if clear {
+                group.detach().await;
+            }
         }
         let partition = self.partition(id);
         let cleared = {

@@ -104,8 +104,11 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         S: Stream<Item = io::Result<EntryResponder<GroupTypes<RT>>>> + Unpin + OptionalSend,
     {
         larder_base::activity::note_now();
-        let _applying = self.resync.applying.lock().await;
+        let applying = self.resync.applying.lock().await;
         while let Some((entry, responder)) = entries.try_next().await? {
+            if applying.is_detached {
+                continue;
+            }
             if planted(Bug::DeadlineByOwnClock) {
                 let mut state = self.partition.lock();
                 state.clock = state.clock.max(clock::ms_of((self.tick)()));
@@ -139,8 +142,11 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         let SnapshotData::Staged(keyspace, clock, speculative) = snapshot else {
             return Err(io::Error::other("only a received snapshot can be installed"));
         };
-        let _applying = self.resync.applying.lock().await;
-        let old = self.partition.install(meta, *keyspace, clock, speculative).await;
+        let applying = self.resync.applying.lock().await;
+        let old = match applying.is_detached {
+            true => *keyspace,
+            false => self.partition.install(meta, *keyspace, clock, speculative).await,
+        };
         // Dropping a large keyspace takes long, so it is not done on this core.
         std::thread::spawn(move || drop(old));
         Ok(())

@@ -33,7 +33,13 @@ pub(crate) struct Resync {
     state: Mutex<State>,
     changed: Notify,
     /// Held while entries are applied or a snapshot is installed, and by a resync that no entry has triggered.
-    pub(super) applying: tokio::sync::Mutex<()>,
+    pub(super) applying: tokio::sync::Mutex<Applying>,
+}
+
+#[derive(Default)]
+pub(super) struct Applying {
+    /// Whether the partition is no longer this replica's: see [`Group::detach`](super::Group::detach).
+    pub is_detached: bool,
 }
 
 #[derive(Default)]

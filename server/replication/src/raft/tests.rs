@@ -16,6 +16,7 @@ use larder_base::env::Env;
 use larder_base::ids::{ClientId, Incarnation, NodeNo, ReplicaId};
 use larder_engine::spec::table;
 use larder_telemetry::Stats;
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -418,6 +419,32 @@ async fn a_sole_voter_keeps_its_lease() {
     let holds = until(|| first.partition().lease_holds(stopped_ns + 2_000_000_000).then_some(()));
     tokio::time::timeout(Duration::from_secs(20), holds).await.expect("the lease is renewed");
     first.stop().await;
+}
+
+/// A resync holds back committed entries. Once the replica has stopped, they must not reach the emptied partition.
+#[tokio::test]
+async fn a_detached_replica_applies_nothing() {
+    let wire = Arc::new(Wire::default());
+    let groups = three_replicas(&wire).await;
+    let leader = write(&groups, "before", "1").await;
+    let follower = groups.iter().find(|group| !Arc::ptr_eq(group, &leader)).unwrap();
+    until(|| value(follower.partition(), "before")).await;
+    let resync = follower.resync.applying.lock().await;
+    // The detachment is the first to get the lock.
+    let mut detached = std::pin::pin!(follower.detach());
+    assert!(futures::poll!(&mut detached).is_pending());
+    write(&groups, "after", "1").await;
+    let written = leader.partition().last_applied();
+    until(|| (follower.raft().metrics().borrow_watched().local_committed >= written).then_some(())).await;
+    follower.stop().await;
+    drop(resync);
+    detached.await;
+    drop(follower.partition().lock().reset());
+    while !follower.until_machine_ends().await {}
+    assert_eq!((follower.partition().last_applied(), value(follower.partition(), "after")), (None, None));
+    for group in &groups {
+        group.stop().await;
+    }
 }
 
 /// Proposes a command until the group has applied it.

@@ -200,6 +200,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         let _ = futures::join!(self.release_read_lease(), self.raft.shutdown());
     }
 
+    /// Waits until this stopped replica cannot change the partition any more. Its state machine outlives openraft's
+    /// core, and would otherwise apply the entries that it was handed to the items of the next replica.
+    pub async fn detach(&self) {
+        self.resync.applying.lock().await.is_detached = true;
+    }
+
     /// Applies the log tail of this stopped replica, from which a new generation starts. No other replica knows which
     /// of these entries were committed, and some may have been acknowledged to clients.
     pub async fn apply_rest(&self) {
