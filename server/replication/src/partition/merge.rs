@@ -210,9 +210,9 @@ impl Partition {
         }
     }
 
-    /// Drops keys that await a merge, here or (for the first partition) in its siblings, if a snapshot has already
-    /// delivered them to the first partition.
-    pub(super) async fn drop_taken(&self) {
+    /// Drops keys that await a merge, here or (for the first partition) in its siblings, if the first partition is
+    /// merged already, by a snapshot or by the start of a generation.
+    pub async fn drop_taken(&self) {
         let Some(all) = self.siblings() else { return };
         let others = all.iter().filter(|other| !other.is_first() && (self.is_first() || other.id() == self.id()));
         for other in others {
@@ -237,8 +237,7 @@ fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Pa
     }
 }
 
-/// Empties a closed partition if the first partition has already received its keys in a snapshot. They would otherwise
-/// stay forever.
+/// Empties a closed partition if the first partition has been merged without it. Its keys would otherwise stay forever.
 fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
     let (taken, waits) = (first.keyspace.shape(), closed.keyspace.shape());
     if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.map_epoch <= taken.map_epoch {

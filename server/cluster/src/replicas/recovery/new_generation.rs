@@ -28,6 +28,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         survivor: &Group<RT>,
     ) {
         survivor.until_machine_ends().await;
+        survivor.detach().await;
         // Such a replica's node is chosen only for its disk.
         let has_items = !survivor.has_discarded_items();
         if has_items {
@@ -141,6 +142,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 (state.applied, state.solo_log) = (Some(first), Some(log));
             }
         }
+        self.partition(id).drop_taken().await;
         if is_group {
             return self.start(id, generation, replica, Start::Alone).await;
         }
