@@ -166,7 +166,7 @@ pub async fn start(
         machine_bytes: 0,
         compressor: Compressor::new(settings.compression(me)),
     };
-    let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, settings));
+    let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, &network, settings));
     if let Some((inspection, disk)) = disk {
         disk::attach(&node.member, &state, &disk, inspection);
     }
@@ -214,7 +214,7 @@ async fn register(
 }
 
 impl Node {
-    fn new(pid: Pid, member: Arc<Member<Sim>>, settings: NodeSettings) -> Self {
+    fn new(pid: Pid, member: Arc<Member<Sim>>, network: &Arc<Network>, settings: NodeSettings) -> Self {
         let Member { routes, budget, .. } = &*member;
         // One thread never finds a lock taken.
         routes.partitions().iter().step_by(2).for_each(|partition| partition.assume_contention());
@@ -231,7 +231,8 @@ impl Node {
         if budget.compressor.mode() == CompressionMode::Always {
             spawn(Arc::clone(&maintenance).run_compression());
         }
-        let port: Arc<dyn NodePort> = Arc::new(port::of(Arc::clone(&member), Arc::clone(&stats)));
+        let port: Arc<dyn NodePort> =
+            Arc::new(port::of(Arc::clone(&member), Arc::downgrade(network), Arc::clone(&stats)));
         // The documents are few, so only tiny slices divide a search.
         _ = port.clients().searches.slice_cost.set(SEARCH_SLICE_COST);
         if settings.cuts_replies {

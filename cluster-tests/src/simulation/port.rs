@@ -1,5 +1,6 @@
 //! A simulated node as commands see it.
 
+use super::network::Network;
 use super::runtime::{Sim, env};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -12,22 +13,23 @@ use larder_cluster::member::Member;
 use larder_commands::stub_node::{Cluster, StubNode};
 use larder_config::Settings;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::node::{CatalogOutcome, Clients, MergeError};
+use larder_engine::node::{CatalogOutcome, Clients, Load, MergeError};
 use larder_engine::services::observers::Observers;
 use larder_metadata::{Applied, MetadataCommand, MetadataError, Refused};
 use larder_telemetry::Stats;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 /// The node that is this member; commands are counted in `stats`.
-pub fn of(member: Arc<Member<Sim>>, stats: Arc<Stats>) -> StubNode {
+pub fn of(member: Arc<Member<Sim>>, network: Weak<Network>, stats: Arc<Stats>) -> StubNode {
     let mut node = StubNode::empty(Settings::default(), Topology::clone(&member.routes.topology()));
     node.facts.run_id = format!("{:020}{:020}", member.me.node.0, member.me.incarnation.0);
     (node.clients, node.stats) = (Clients::new(member.me.node, Arc::default()), stats);
-    node.cluster = Some(Box::new(Simulated(member)));
+    node.cluster = Some(Box::new(Simulated(member, network)));
     node
 }
 
-struct Simulated(Arc<Member<Sim>>);
+struct Simulated(Arc<Member<Sim>>, Weak<Network>);
 
 impl Cluster for Simulated {
     fn topology(&self) -> Arc<Topology> {
@@ -61,6 +63,17 @@ impl Cluster for Simulated {
 
     fn losses(&self) -> u64 {
         self.0.metadata.state().losses()
+    }
+
+    /// The memory of the nodes that this one reaches.
+    fn loads(&self) -> BTreeMap<u32, Load> {
+        let (Some(network), me) = (self.1.upgrade(), self.0.me.node) else { return BTreeMap::new() };
+        let load = |member: &Member<Sim>| {
+            let (used_bytes, budget_bytes) = (member.budget.used_bytes() as u64, member.budget.limit_bytes() as u64);
+            (member.me.node.0, Load { used_bytes, budget_bytes, ..Load::default() })
+        };
+        let is_reached = |member: &&Member<Sim>| member.me.node == me || network.reaches(me, member.me.node);
+        network.nodes().iter().map(|node| &*node.member).filter(is_reached).map(load).collect()
     }
 
     fn search_catalog(&self) -> Catalog {

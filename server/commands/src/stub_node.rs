@@ -20,7 +20,7 @@ use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::session::Session;
 use larder_engine::node::{
     Bus, CatalogOutcome, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ConnectionContext,
-    ExternalReplication, KeyspaceStats, Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats,
+    ExternalReplication, KeyspaceStats, Link, Load, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats,
     OnConnection, Persistence, PersistenceStats, ReplicationSource, SentKeys, ShutdownMode, SlotKeys, SlotSize,
     UpdateError, resolve_node,
 };
@@ -60,6 +60,7 @@ pub trait Cluster: Send + Sync {
     fn leader_fingerprint(&self) -> Option<u64>;
     fn level(&self) -> FeatureLevel;
     fn losses(&self) -> u64;
+    fn loads(&self) -> BTreeMap<u32, Load>;
     fn search_catalog(&self) -> Catalog;
     fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'static, CatalogOutcome>;
     fn key_plan(&self) -> KeyPlan;
@@ -404,7 +405,8 @@ impl ExternalReplication for StubNode {
 
 impl ClusterAdmin for StubNode {
     fn status(&self) -> BoxFuture<'static, ClusterStatus> {
-        ready(ClusterStatus::default()).boxed()
+        let loads = self.cluster.as_ref().map(|cluster| cluster.loads()).unwrap_or_default();
+        ready(ClusterStatus { loads, ..ClusterStatus::default() }).boxed()
     }
 
     fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
