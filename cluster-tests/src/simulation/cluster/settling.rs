@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use crate::simulation::invariants::locks;
-use crate::simulation::node::{Identity, Node};
+use crate::simulation::node::Node;
 use crate::simulation::operator;
 use crate::simulation::runtime::{Sim, current, ms, sleep};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
@@ -23,10 +23,12 @@ impl Cluster {
     /// if no new node has taken their address. Only an operator can know that they are lost.
     async fn remove_the_lost(&self) {
         let state = self.metadata.latest_state();
-        let running: BTreeSet<NodeNo> = self.running().into_iter().map(|(_, no)| no).collect();
+        // A node may still be joining, or be restarting after a fatal command.
+        let names = BTreeSet::from_iter(self.machines.lock().iter().filter(|it| !it.gone).map(|it| it.identity.name));
+        let exists = |no: &NodeNo| state.nodes.get(no).is_some_and(|node| names.contains(&node.name));
         let is_stuck = state.partitions.iter().any(|record| {
             [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().any(|voters| {
-                let lives = |replica: &&ReplicaId| running.contains(&replica.node) && !state.is_dead(record, **replica);
+                let lives = |replica: &&ReplicaId| exists(&replica.node) && !state.is_dead(record, **replica);
                 2 * voters.iter().filter(lives).count() <= voters.len()
             })
         });
@@ -34,12 +36,7 @@ impl Cluster {
             let peer = &state.nodes[lost].peer;
             state.nodes.values().any(|node| node.no > *lost && node.peer == *peer)
         };
-        let is_joining = |no: &NodeNo| {
-            let is_its = |identity: &Identity| identity.no.is_none() && identity.name == state.nodes[no].name;
-            self.machines.lock().iter().any(|machine| !machine.gone && is_its(&machine.identity))
-        };
-        let lost = state.nodes.keys().copied().filter(|no| !running.contains(no) && !is_joining(no));
-        for no in lost.filter(|no| is_stuck || !is_replaced(no)) {
+        for no in state.nodes.keys().copied().filter(|no| !exists(no) && (is_stuck || !is_replaced(no))) {
             self.network.judge.note(|| format!("an operator removes node {no}"));
             let command = MetadataCommand::SetNodeState { no, state: NodeState::Down };
             let _ = self.metadata.propose(None, command).await;
