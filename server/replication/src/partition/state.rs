@@ -248,7 +248,7 @@ impl PartitionState {
         self.applied = None;
         self.solo_log = None;
         *self.membership = StoredMembership::default();
-        (self.uncommitted, self.discarded_for) = (None, None);
+        (self.uncommitted, self.discarded_for, self.before_resync) = (None, None, None);
         self.clock = 0;
         self.replace_keyspace(Keyspace::new(self.keyspace.seed()))
     }

@@ -16,6 +16,7 @@ use larder_base::env::Env;
 use larder_base::ids::{ClientId, Incarnation, NodeNo, ReplicaId};
 use larder_engine::spec::table;
 use larder_telemetry::Stats;
+use openraft::RaftSnapshotBuilder;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -445,6 +446,21 @@ async fn a_detached_replica_applies_nothing() {
     for group in &groups {
         group.stop().await;
     }
+}
+
+/// The majority was lost before openraft had handed over the entries that a resync had brought.
+#[tokio::test]
+async fn a_new_generation_takes_snapshots_after_a_resync() {
+    let survivor = partition(Role::Absent);
+    let before = survivor.lock().snapshot_meta();
+    survivor.lock().before_resync = Some(Box::new(before));
+    let group = start(&Arc::default(), replica(1, 1), survivor, Start::Alone).await;
+    apply(&group, &["set", "key", "1"]).await;
+    let applied = group.partition().last_applied();
+    let mut machine = machine::Machine::new(Arc::clone(group.partition()), Env::default().tick);
+    let snapshot = RaftSnapshotBuilder::<types::GroupTypes>::build_snapshot(&mut machine).await;
+    assert!(applied.is_some() && snapshot.unwrap().meta.last_log_id >= applied);
+    group.stop().await;
 }
 
 /// Proposes a command until the group has applied it.

@@ -150,7 +150,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             };
             state.applied = Some(last);
             // The items as they are now begin the new generation, committed or not.
-            state.uncommitted = None;
+            (state.uncommitted, state.before_resync) = (None, None);
             state.tracked_requests.recent.clear();
             let members = Membership::new(vec![BTreeSet::from([me.pack()])], []);
             *state.membership = StoredMembership::new(Some(first), members);
