@@ -37,7 +37,7 @@ use super::throttle::SnapshotThrottle;
 use crate::partition::entry::{LogId, Payload, StoredMembership};
 use crate::partition::memory::report::MemoryReport;
 use crate::partition::proposals::Followers;
-use crate::partition::{MemoryBudget, Partition, Role, follower_reads};
+use crate::partition::{MemoryBudget, Partition, PartitionGuard, Role, follower_reads};
 use crate::persistence_hooks::raft_state::RaftState;
 use crate::persistence_hooks::write_gate::FullDisks;
 use crate::persistence_hooks::{durable_quorum, witness};
@@ -267,7 +267,16 @@ impl<RT: AsyncRuntime> Group<RT> {
             };
             // The metrics also change with every message from the leader.
             if known.replace((role, term)) != Some((role, term)) {
-                self.set_role(role, term).await;
+                if role != Role::Leader {
+                    // First of all, since taking the partition's lock may take a while.
+                    self.partition.set_lease(0);
+                }
+                let state = self.partition.locked().await;
+                // The partition may have been handed to the next replica meanwhile.
+                if self.stopped.load(Ordering::Acquire) {
+                    return;
+                }
+                self.set_role(state, role, term);
             }
             if metrics.changed().await.is_err() {
                 break;
@@ -283,18 +292,16 @@ impl<RT: AsyncRuntime> Group<RT> {
             "replica stopped after a fault: the others go on without it until it is replaced"
         );
         self.stop().await;
-        let term = self.partition.locked().await.term;
-        self.set_role(Role::Follower(None), term).await;
+        let state = self.partition.locked().await;
+        if state.role != Role::Absent {
+            let term = state.term;
+            self.set_role(state, Role::Follower(None), term);
+        }
         self.failed.store(true, Ordering::Release);
     }
 
-    async fn set_role(&self, role: Role, term: u64) {
+    fn set_role(&self, mut state: PartitionGuard<'_>, role: Role, term: u64) {
         activity::note_now();
-        if role != Role::Leader {
-            // First of all, since taking the partition's lock may take a while.
-            self.partition.set_lease(0);
-        }
-        let mut state = self.partition.locked().await;
         if state.term != term || state.role != role {
             self.host.roles_changed.notify_one();
         }
