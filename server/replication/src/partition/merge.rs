@@ -213,13 +213,16 @@ impl Partition {
     /// Drops keys that await a merge, here or (for the first partition) in its siblings, if the first partition is
     /// merged already, by a snapshot or by the start of a generation.
     pub async fn drop_taken(&self) {
-        let Some(all) = self.siblings() else { return };
-        let others = all.iter().filter(|other| !other.is_first() && (self.is_first() || other.id() == self.id()));
-        for other in others {
-            while let Err(busy) = drop_now(&all[0], other) {
-                drop(busy.turn().await);
-            }
+        while let Some(busy) = self.drop_taken_now() {
+            drop(busy.turn().await);
         }
+    }
+
+    /// [`Partition::drop_taken`] without waiting. Returns a partition whose offloaded work is in the way.
+    pub fn drop_taken_now(&self) -> Option<Arc<Self>> {
+        let all = self.siblings()?;
+        let mut others = all.iter().filter(|other| !other.is_first() && (self.is_first() || other.id() == self.id()));
+        others.find_map(|other| drop_now(&all[0], other).err())
     }
 }
 

@@ -142,7 +142,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 (state.applied, state.solo_log) = (Some(first), Some(log));
             }
         }
-        self.partition(id).drop_taken().await;
+        if shape.extent == Extent::All {
+            self.partition(id).drop_taken().await;
+        }
         if is_group {
             return self.start(id, generation, replica, Start::Alone).await;
         }

@@ -265,6 +265,9 @@ impl Replay {
             *replica = ReplicaReplay { is_here: true, generation, is_logged: true, ..ReplicaReplay::default() };
             (state.applied, *state.membership) = (Some(first), StoredMembership::default());
             state.set_speculative_entry(None);
+            drop(state);
+            // As the node did. A replay has no offloaded work.
+            _ = self.partitions.by_id(id).drop_taken_now();
         }
         Ok(())
     }

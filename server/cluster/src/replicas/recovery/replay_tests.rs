@@ -4,8 +4,9 @@ use super::*;
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_commands::testing::encode;
-use larder_keyspace::KeyspaceShape;
+use larder_keyspace::{Extent, KeyspaceShape};
 use larder_persist::wal::Wal;
 use larder_replication::partition::entry::{Mutations, Payload};
 use larder_replication::persistence_hooks::recorder::{Origin, Recorder, first_log_id};
@@ -216,4 +217,23 @@ fn a_replica_is_followed_up_to_the_first_thing_that_is_missing() {
         let (_, progress, is_complete) = replay(base(), &[begin(origin), entries[0].clone()]);
         assert_eq!((progress, is_complete), (earlier, false));
     }
+}
+
+/// The majority of the first partition is lost during a merge, and the node crashes before its next checkpoint.
+#[test]
+fn closed_keys_are_dropped_when_the_merged_partition_begins_empty() {
+    let merged = PartitionMapEpoch(1);
+    let mut closed = applied(&[entry(1, 2, 0)]).lock().reset();
+    closed.close(merged);
+    assert_eq!((closed.extent(), closed.total_len()), (Extent::Closed, 1));
+    let begun = Record { partition: PartitionId(0), ..begin(Origin::Empty(KeyspaceShape::of(merged, true, 3))) };
+    let mut replay = Replay::new(Env::default(), SEED, 3, false);
+    replay.scan_record(&begun);
+    let position = larder_persist::checkpoint::Position::default();
+    replay.begin(&Section::new(PartitionId(1), position, 0, closed.shape()), None, closed, 0);
+    replay.begin_again().unwrap();
+    replay.replay_record(begun).unwrap();
+    let ended = replay.end().unwrap();
+    let extents: Vec<_> = ended.iter().map(|replica| replica.partition.lock().keyspace.extent()).collect();
+    assert_eq!(extents, [Extent::All, Extent::Nothing]);
 }
