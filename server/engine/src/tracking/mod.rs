@@ -25,7 +25,7 @@ use larder_keyspace::reclaim;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use parking_lot::Mutex;
 use readers::Readers;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
@@ -77,7 +77,8 @@ pub struct Tracking {
 
 #[derive(Debug, Default)]
 struct Table {
-    clients: HashMap<u64, TrackingClient>,
+    /// Ordered, so that a simulation flushes their caches in the same order each time.
+    clients: BTreeMap<u64, TrackingClient>,
     /// The clients in BCAST mode.
     with_prefixes: Vec<u64>,
     /// Changed keys that are not broadcast yet, by the client that is changing them.
