@@ -27,8 +27,13 @@ enum Record {
     Decision,
 }
 
-/// The boot time at which each record of a replica is due.
-type Schedule = BTreeMap<(TransactionId, Record), u64>;
+/// What the last check of a replica has found.
+#[derive(Clone, Default)]
+struct Schedule {
+    /// The boot time at which each record is due.
+    due: BTreeMap<(TransactionId, Record), u64>,
+    had_lease: bool,
+}
 
 impl Resolver {
     /// Resolves abandoned transactions in the partitions that this node leads, until the node shuts down.
@@ -38,7 +43,7 @@ impl Resolver {
         loop {
             env.next_timer_tick(CHECK_PERIOD).await;
             let Some(this) = this.upgrade() else { return };
-            schedules.resize(this.router.routes.partitions().len(), Schedule::new());
+            schedules.resize(this.router.routes.partitions().len(), Schedule::default());
             for (index, schedule) in schedules.iter_mut().enumerate() {
                 let partition = PartitionId(index as u16);
                 this.check_records(partition, schedule);
@@ -53,20 +58,26 @@ impl Resolver {
     }
 
     /// Resolves a partition's overdue locks and decisions, if this node leads it. Followers track the due times too, so
-    /// that a new leader need not wait again.
+    /// that a new leader need not wait again. To it, all locks are due: it has only just applied the last ones of its
+    /// predecessor, which may have been their coordinator.
     fn check_records(self: &Arc<Self>, partition: PartitionId, schedule: &mut Schedule) {
+        let has_lease = self.router.liveness.has_lease(self.router.partition(partition));
         let Some(state) = self.router.partition(partition).enter() else { return };
+        let is_new_leader = !std::mem::replace(&mut schedule.had_lease, has_lease) && has_lease;
         let (all, now_ns) = (state.keyspace.transactions(), (self.router.env.boot_ns)());
         let locks = all.lock_ids().filter_map(|id| {
             Some(((id, Record::Lock { commit_partition: all.lock_of(id)?.commit_partition }), LOCK_AGE_NS))
         });
         let decision_age_ns = if planted(Bug::DecisionIsForgottenEarly) { 0 } else { DECISION_AGE_NS };
         let records = locks.chain(all.decision_ids().map(|id| ((id, Record::Decision), decision_age_ns)));
-        *schedule =
-            records.map(|(record, age_ns)| (record, *schedule.get(&record).unwrap_or(&(now_ns + age_ns)))).collect();
+        let due = |(record, age_ns)| match record {
+            (_, Record::Lock { .. }) if is_new_leader => (record, now_ns),
+            _ => (record, schedule.due.get(&record).copied().unwrap_or(now_ns + age_ns)),
+        };
+        schedule.due = records.map(due).collect();
         let leads = matches!(state.role, Role::Solo | Role::Leader);
         drop(state);
-        for (&(id, record), due_ns) in schedule.iter_mut().filter(|(_, due_ns)| leads && **due_ns <= now_ns) {
+        for (&(id, record), due_ns) in schedule.due.iter_mut().filter(|(_, due_ns)| leads && **due_ns <= now_ns) {
             *due_ns = now_ns + REPEAT_NS;
             let this = Arc::clone(self);
             (self.router.env.spawn)(Box::pin(async move {

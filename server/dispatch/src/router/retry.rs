@@ -6,6 +6,7 @@ use super::Router;
 use crate::batch::Failure;
 use larder_base::ids::NodeNo;
 use larder_cluster::routing::routes::Routes;
+use larder_keyspace::Extent;
 use larder_replication::partition::{Partition, Refusal, Role};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -154,7 +155,10 @@ impl LeaderSearch {
     /// there is one short pause, so that no caller's loop spins.
     async fn pause(&self, router: &Router) -> Result<(), Failure> {
         let (now_ns, availability) = (router.now().boot_ns, &self.partition.availability);
-        if availability.is_down() && self.retries > 0 {
+        // A merge that has closed this partition waits for the locks that the step's transaction holds in others.
+        let holds_up_merge =
+            self.is_brief && !self.is_read && !self.is_keyed && self.partition.extent() == Extent::Closed;
+        if (availability.is_down() || holds_up_merge) && self.retries > 0 {
             return Err(Failure::Down);
         }
         if self.retries < RETRIES_MIN || !self.is_brief && now_ns < self.deadline_ns {
