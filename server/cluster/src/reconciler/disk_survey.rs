@@ -10,9 +10,11 @@ use super::{ReconcilerNode, current_replica, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_base::map_epoch::KeyPlan;
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{MetadataError, MetadataState, PartitionRecord};
 use larder_persist::checkpoint::Position;
+use larder_replication::persistence_hooks::recorder::Progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,12 +28,26 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct DiskSurvey {
     /// Whether all required nodes have answered.
     is_complete: bool,
-    /// The best state of each partition: whether its file has all of the partition's keys, its position and its node.
-    latest: BTreeMap<PartitionId, (bool, Position, NodeNo)>,
+    /// The best state of each partition.
+    latest: BTreeMap<PartitionId, Offer>,
     /// Replicas whose disks have all that they have acknowledged.
     logs: BTreeSet<(PartitionId, NodeNo, u32)>,
     /// Replicas whose state on disk has no gap up to their end, or up to their last sync.
     unbroken: BTreeSet<(PartitionId, NodeNo, u32)>,
+}
+
+/// The state of a partition on one disk. The greatest begins the next generation.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Offer {
+    /// Whether the file has all of the partition's keys.
+    is_whole: bool,
+    /// Counts before the partition map epoch: a generation that begins during a merge or split has the earlier epoch.
+    generation: u32,
+    /// If an unfinished merge has moved the keys into the first partition on this disk, the progress of that one. Its
+    /// log has the later writes to them.
+    merged: Option<Progress>,
+    position: Position,
+    node: NodeNo,
 }
 
 /// Whether a partition without voters had any before, whose items it may use.
@@ -132,17 +148,24 @@ impl DiskSurvey {
             }
             // The first partition takes merged keys from one file, which may be from before the merge.
             let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
+            let is_merged = |position: &Position| {
+                let KeyPlan { map_epoch, under_way, .. } = state.keys;
+                under_way && map_epoch.is_single_partition() && position.map_epoch == map_epoch
+            };
+            let first = positions.iter().find(|(id, at)| id.0 == 0 && is_merged(at)).map(|(_, at)| at.progress());
             for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
                 let is_whole =
                     has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
-                let latest = homes.latest.entry(partition).or_insert((is_whole, position, no));
+                let merged = first.filter(|_| is_merged(&position));
+                let offer = Offer { is_whole, generation: position.generation, merged, position, node: no };
+                let latest = homes.latest.entry(partition).or_insert(offer);
                 if !planted(Bug::OlderDiskWins) {
-                    *latest = (*latest).max((is_whole, position, no));
+                    *latest = (*latest).max(offer);
                 }
             }
         }
         let may_be_elsewhere = |(id, record): (u16, &PartitionRecord)| {
-            let latest = homes.latest.get(&PartitionId(id)).filter(|(_, position, _)| follows_moves(position, record));
+            let latest = homes.latest.get(&PartitionId(id)).filter(|offer| follows_moves(&offer.position, record));
             concerned(&record) && !state.prefers_empty(record) && latest.is_none()
         };
         let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(may_be_elsewhere);
@@ -191,7 +214,7 @@ impl DiskSurvey {
     /// The last entry of the partition's current generation that any disk has. A state of an earlier generation, or
     /// of a solo partition without a log, counts as more than an empty replica, and less than any other.
     pub(crate) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
-        let (_, position, _) = self.latest.get(&PartitionId(partition))?;
+        let position = self.latest.get(&PartitionId(partition))?.position;
         let applied = if position.generation >= record.generation { position.applied } else { Default::default() };
         Some(applied.max((0, 0, 1)))
     }
@@ -207,7 +230,7 @@ impl DiskSurvey {
         if had_replicas(record) && !self.is_complete {
             return None;
         }
-        let latest = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)).map(|(.., no)| *no);
+        let latest = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)).map(|offer| offer.node);
         let mut holders = record.holders.iter().copied().filter(|no| is_member(state, *no)).peekable();
         if holders.peek().is_some() {
             // The generation waits for a holder, until those have forfeited or were removed.

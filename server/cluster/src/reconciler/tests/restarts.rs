@@ -1,6 +1,7 @@
 //! Tests which replica or disk starts a new generation after most nodes have restarted.
 
 use super::*;
+use larder_base::map_epoch::PartitionMapEpoch;
 
 /// After a power cut one machine of three stays off. Its replicas are waited for, but not for ever.
 #[tokio::test]
@@ -151,6 +152,39 @@ async fn the_most_recent_disk_starts_the_generation() {
     let begun = leader.state();
     assert_eq!(begun.partitions[0].voters, [replica(3, 2)]);
     assert_eq!(begun.partitions[1].voters, [replica(1, 2)]);
+}
+
+/// The power has failed during a merge. Each row has the generation, epoch and index of both partitions on node 1, which
+/// has the last writes to the keys of the second, and on node 2.
+#[tokio::test]
+async fn the_disk_with_the_last_writes_wins_during_a_merge() {
+    let merged_and_closed = [[(2, 1, 80), (2, 1, 70)], [(2, 0, 60), (2, 1, 71)]];
+    let both_merged = [[(2, 1, 80), (2, 1, 70)], [(2, 1, 79), (2, 1, 71)]];
+    let restarted_and_outdated = [[(2, 0, 5), (2, 0, 5)], [(1, 1, 80), (1, 1, 70)]];
+    for disks in [merged_and_closed, both_merged, restarted_and_outdated] {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        for partition in 0..2 {
+            let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+            apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        }
+        (1..=3).for_each(|name| drop(apply(register(name, 2))));
+        state.partitions.iter_mut().for_each(|record| record.generation = 2);
+        (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(1), true);
+        let leader = leader(state, []);
+        for (no, disk) in (1..).zip(disks) {
+            let saved = |(id, (generation, epoch, index))| {
+                let (map_epoch, applied) = (PartitionMapEpoch(epoch), (1, 1, index));
+                (PartitionId(id), Position { generation, map_epoch, applied, ..Position::default() })
+            };
+            leader.saved.lock().insert(NodeNo(no), Some((0..).zip(disk).map(saved).collect()));
+        }
+        for _ in 0..2 {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+        }
+        assert!(leader.state().partitions.iter().all(|record| record.voters == [replica(1, 2)]), "{disks:?}");
+    }
 }
 
 /// A node with all items was killed while others got replicas of them. It is back, and has them on its disk.

@@ -327,18 +327,21 @@ impl Replay {
             })
     }
 
-    /// Ends the second pass, and returns the replicas that were found.
+    /// Ends the second pass, and returns the replicas that were found. `is_alone`: no other node has the same items.
     ///
     /// # Errors
     /// If an entry does not decode.
-    pub fn end(mut self) -> Result<Vec<ReplayedReplica>, BatchError> {
+    pub fn end(mut self, is_alone: bool) -> Result<Vec<ReplayedReplica>, BatchError> {
         for id in (0..self.partitions.len() as u16).map(PartitionId) {
             if !self.replicas[id.index()].can_resume() {
                 self.replicas[id.index()].id = None;
                 self.apply_pending(id)?;
             }
         }
-        let map_epoch = self.partitions.iter().map(|partition| partition.lock().keyspace.map_epoch()).max();
+        // In a cluster only the first partition counts. That another one is closed does not mean that the rest have
+        // all their entries here, and a disk with merged keys is taken to have them.
+        let deciding = self.partitions.iter().filter(|partition| is_alone || partition.id() == PartitionId(0));
+        let map_epoch = deciding.map(|partition| partition.lock().keyspace.map_epoch()).max();
         // The log may end in the middle of a merge or split, which is completed here unless the groups will. The first
         // partition goes last in a merge and first in a split, so the partitions are visited in both orders.
         for partition in self.partitions.initial().iter().rev().chain(self.partitions.initial()) {

@@ -68,7 +68,7 @@ fn replayed(
     }
     replay.begin_again().unwrap();
     records.iter().for_each(|record| replay.replay_record(record.clone()).unwrap());
-    let mut ended = replay.end().unwrap();
+    let mut ended = replay.end(false).unwrap();
     assert_eq!((ended.len(), ended[0].partition.id()), (1, PartitionId(1)));
     ended.remove(0)
 }
@@ -233,7 +233,29 @@ fn closed_keys_are_dropped_when_the_merged_partition_begins_empty() {
     replay.begin(&Section::new(PartitionId(1), position, 0, closed.shape()), None, closed, 0);
     replay.begin_again().unwrap();
     replay.replay_record(begun).unwrap();
-    let ended = replay.end().unwrap();
+    let ended = replay.end(false).unwrap();
     let extents: Vec<_> = ended.iter().map(|replica| replica.partition.lock().keyspace.extent()).collect();
     assert_eq!(extents, [Extent::All, Extent::Nothing]);
+}
+
+/// The power fails when one partition has been closed for a merge, while this node lags in another.
+#[test]
+fn only_a_single_node_completes_a_merge_that_the_first_partition_has_not_begun() {
+    let (sharded, merged) =
+        ([Extent::Own, Extent::Closed, Extent::Own], [Extent::All, Extent::Nothing, Extent::Nothing]);
+    for (is_alone, expected) in [(false, sharded), (true, merged)] {
+        let mut replay = Replay::new(Env::default(), SEED, 3, false);
+        for id in (0..3).map(PartitionId) {
+            let mut keyspace = Keyspace::new(SEED);
+            if id == PartitionId(1) {
+                keyspace.close(PartitionMapEpoch(1));
+            }
+            let position = larder_persist::checkpoint::Position::default();
+            replay.begin(&Section::new(id, position, 0, keyspace.shape()), None, keyspace, 0);
+        }
+        replay.begin_again().unwrap();
+        let ended = replay.end(is_alone).unwrap();
+        let extents: Vec<_> = ended.iter().map(|replica| replica.partition.lock().keyspace.extent()).collect();
+        assert_eq!(extents, expected);
+    }
 }

@@ -170,7 +170,7 @@ proptest! {
         records.iter().for_each(|record| replay.scan_record(record));
         replay.begin_again().unwrap();
         records.into_iter().for_each(|record| replay.replay_record(record).unwrap());
-        let ended = replay.end().unwrap().into_iter().map(|one| (one.partition, one.progress, one.is_complete));
+        let ended = replay.end(true).unwrap().into_iter().map(|one| (one.partition, one.progress, one.is_complete));
 let ended: Vec<_> = ended.collect();
         prop_assert_eq!(ended.len(), usize::from(PARTITIONS));
         for ((repeated, (_, applied), is_complete), partition) in ended.iter().zip(node.partitions.iter()) {

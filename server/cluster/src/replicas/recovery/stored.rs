@@ -107,7 +107,7 @@ impl Recovery {
         }
         // No new checkpoint is needed: replaying the files on disk gives the same state again.
         let stays_in_memory = self.may_stay_in_memory && !is_adopted && replay.is_settled();
-        let replicas = replay.end().map_err(|error| self.damage(&error))?;
+        let replicas = replay.end(self.is_alone).map_err(|error| self.damage(&error))?;
         let file = match stays_in_memory {
             true => Some(self.take(replicas, &scan)),
             false => {
@@ -229,7 +229,8 @@ impl Recovery {
     }
 
     /// Writes the replayed replicas as a checkpoint, and returns whether it has all of them. A replica is skipped if
-    /// its WAL ends in the middle of a merge or split; other nodes have its keys.
+    /// its items have diverged from its log. One in the middle of a merge or split is written as it is: after a power
+    /// cut, all replicas of its partition may be.
     fn write(&self, replicas: Vec<ReplayedReplica>, scan: &WalScan) -> Result<bool, CheckpointError> {
         // Use a separate name, since the node may concurrently checkpoint replicas that it has received from peers.
         let (path, checkpoint) = (self.data_dir.join(RECOVERED), self.data_dir.join(FILE_NAME));
@@ -240,11 +241,8 @@ impl Recovery {
         for replica in replicas {
             let partition = &replica.partition;
             partition.lock().role = Role::Solo;
-            let reader = partition.open_checkpoint_reader(true).ok().map(|(_, reader)| reader);
-            let Some(mut reader) = reader.filter(|reader| self.resumes || !reader.shape().extent.is_in_transit())
-            else {
-                let error =
-                    self.damage(&format!("it ends in the middle of a merge or split of partition {}", partition.id()));
+            let Ok((_, mut reader)) = partition.open_checkpoint_reader(true) else {
+                let error = self.damage(&format!("the items of partition {} have diverged from it", partition.id()));
                 if self.is_alone {
                     return Err(error);
                 }
