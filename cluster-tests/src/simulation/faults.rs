@@ -298,7 +298,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Move => move_away(cluster, index),
         Fault::CopyDisk => copy_disk(cluster, index, no),
         Fault::PowerCut => power::cut_at_rest(cluster).await,
-        Fault::SuddenPowerCut => power::cut_suddenly(cluster).await,
+        Fault::SuddenPowerCut => power::cut_suddenly(cluster, plan.faults.contains(&Fault::Merge)).await,
         Fault::BadDisk => power::spoil_disk(cluster, index, no).await,
         Fault::LateDisk => power::delay_last_disk(cluster).await,
         Fault::SecondPowerCut => power::cut_twice(cluster).await,

@@ -29,10 +29,19 @@ pub(super) async fn cut_at_rest(cluster: &Arc<Cluster>) {
     }
 }
 
-pub(super) async fn cut_suddenly(cluster: &Arc<Cluster>) {
+/// `awaits_switch` says that a change of mode is likely to come.
+pub(super) async fn cut_suddenly(cluster: &Arc<Cluster>, awaits_switch: bool) {
     // Just after a restart, replicas are still being transferred and have no checkpoint yet.
     cluster.until_served().await;
-    sleep(ms(below(400))).await;
+    // A change of mode is too short to be hit by chance.
+    let is_switching = || cluster.metadata.latest_state().keys.under_way;
+    for _ in 0..if awaits_switch { 1000 } else { below(200) } {
+        sleep(ms(2)).await;
+        if is_switching() {
+            sleep(ms(below(40))).await;
+            break;
+        }
+    }
     let running = cluster.running();
     let late = running.get(below(running.len() as u64) as usize).filter(|_| chance(150)).map(|(index, _)| *index);
     cut(cluster, late);
