@@ -10,11 +10,10 @@ use super::{ReconcilerNode, current_replica, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
-use larder_base::map_epoch::KeyPlan;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{MetadataError, MetadataState, PartitionRecord};
 use larder_persist::checkpoint::Position;
-use larder_replication::persistence_hooks::recorder::Progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -41,11 +40,10 @@ pub(crate) struct DiskSurvey {
 struct Offer {
     /// Whether the file has all of the partition's keys.
     is_whole: bool,
-    /// Counts before the partition map epoch: a generation that begins during a merge or split has the earlier epoch.
     generation: u32,
-    /// If an unfinished merge has moved the keys into the first partition on this disk, the progress of that one. Its
-    /// log has the later writes to them.
-    merged: Option<Progress>,
+    /// During a merge or split, the epochs of the partition and of the first one on this disk. The latter tells
+    /// whether keys have moved between the two, which the partition's own log does not show.
+    epochs: Option<(PartitionMapEpoch, PartitionMapEpoch)>,
     position: Position,
     node: NodeNo,
 }
@@ -148,16 +146,12 @@ impl DiskSurvey {
             }
             // The first partition takes merged keys from one file, which may be from before the merge.
             let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
-            let is_merged = |position: &Position| {
-                let KeyPlan { map_epoch, under_way, .. } = state.keys;
-                under_way && map_epoch.is_single_partition() && position.map_epoch == map_epoch
-            };
-            let first = positions.iter().find(|(id, at)| id.0 == 0 && is_merged(at)).map(|(_, at)| at.progress());
+            let first_epoch = positions.iter().find(|(id, _)| id.0 == 0).map(|(_, at)| at.map_epoch);
             for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
                 let is_whole =
                     has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
-                let merged = first.filter(|_| is_merged(&position));
-                let offer = Offer { is_whole, generation: position.generation, merged, position, node: no };
+                let epochs = state.keys.under_way.then(|| (position.map_epoch, first_epoch.unwrap_or_default()));
+                let offer = Offer { is_whole, generation: position.generation, epochs, position, node: no };
                 let latest = homes.latest.entry(partition).or_insert(offer);
                 if !planted(Bug::OlderDiskWins) {
                     *latest = (*latest).max(offer);

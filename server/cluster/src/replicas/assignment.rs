@@ -40,6 +40,8 @@ pub struct Assignment {
     pub target: Vec<NodeNo>,
     /// The latest partition map epoch that all partitions are known to have reached.
     pub map_epoch: PartitionMapEpoch,
+    /// The epoch of a merge or split that is under way.
+    pub next_epoch: Option<PartitionMapEpoch>,
 }
 
 impl Assignment {
@@ -78,6 +80,7 @@ impl Assignment {
                 target: record.target.clone(),
                 planned: record.planned.iter().flatten().copied().collect(),
                 map_epoch: state.keys.settled(),
+                next_epoch: state.keys.under_way.then_some(state.keys.map_epoch),
             };
             (PartitionId(index as u16), assignment)
         })

@@ -145,6 +145,9 @@ impl Router {
         }
         if let Some(map_epoch) = batch.ordered_epoch {
             let (is_alone, is_done) = (guard.role == Role::Solo, guard.keyspace.map_epoch() >= map_epoch);
+            if !is_done && !partition.may_order(&guard, map_epoch, self.routes.me()) {
+                return Submission::refused(Refusal::NotLeader(None));
+            }
             if is_done || is_alone {
                 drop(guard);
                 if !is_done && !partition.merge_or_split_now(None, map_epoch) {

@@ -14,10 +14,12 @@ use super::guarded::{Partition, PartitionGuard};
 use super::memory::footprint::SiblingWait;
 use super::role::Role;
 use super::sub_batch::Refusal;
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::merge::map_epoch_of;
 use larder_keyspace::{Extent, Keyspace, KeyspaceShape, reclaim};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -57,6 +59,15 @@ fn lock_all<'a>(partitions: impl Iterator<Item = &'a Arc<Partition>>) -> Result<
     partitions.map(|partition| partition.enter().ok_or_else(|| MergeOutcome::Busy(Arc::clone(partition)))).collect()
 }
 
+/// The nodes of a partition's voters, as its replica on the node `me` knows them.
+fn voter_nodes(state: &PartitionGuard<'_>, me: NodeNo) -> BTreeSet<NodeNo> {
+    match state.role {
+        Role::Absent => BTreeSet::new(),
+        Role::Solo => BTreeSet::from([me]),
+        _ => state.membership.membership().voter_ids().map(|id| ReplicaId::unpack(id).node).collect(),
+    }
+}
+
 impl Partition {
     /// Merges or splits `all` partitions of a single-node cluster. Runs the callback before any lock is released.
     pub fn merge_or_split_alone(
@@ -92,6 +103,24 @@ impl Partition {
     }
 
     /// Performs this replica's part of a merge or split entry, unless the entry's precondition fails.
+    /// Whether this partition's leader, on the node `me`, may order the step to `map_epoch`. A split drops the keys of
+    /// absent siblings, so it waits until each has a voter here, and most of its voters beside those of the first
+    /// partition. After a power cut, their generations may have begun on different nodes.
+    pub fn may_order(&self, state: &PartitionGuard<'_>, map_epoch: PartitionMapEpoch, me: NodeNo) -> bool {
+        match state.keyspace.extent() {
+            _ if map_epoch.is_single_partition() => return true,
+            Extent::All => {}
+            // Its keys have not come back. A sole replica would fail at the entry, instead of waiting for a resync.
+            Extent::Nothing => return !state.is_sole_replica(),
+            _ => return true,
+        }
+        let (Some(all), own) = (self.siblings(), voter_nodes(state, me)) else { return false };
+        all.iter().filter(|other| !other.is_first()).all(|other| {
+            let theirs = other.enter().map(|state| voter_nodes(&state, me)).unwrap_or_default();
+            theirs.contains(&me) && 2 * theirs.intersection(&own).count() > theirs.len()
+        })
+    }
+
     fn try_merge_or_split(
         &self,
         all: &[Arc<Self>],
@@ -321,8 +350,8 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
 mod tests {
     use super::*;
     use crate::partition::PartitionTable;
-    use crate::partition::entry::{LeaderId, LogId};
-    use larder_base::ids::PartitionId;
+    use crate::partition::entry::{LeaderId, LogId, Membership, StoredMembership};
+    use larder_base::ids::{Incarnation, PartitionId};
     use larder_keyspace::HashSeed;
 
     /// Two followers that have merged after the entry 7.
@@ -349,6 +378,27 @@ mod tests {
             drop(is_discarded.then(|| table[0].lock().discard_items(9)));
             assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
             assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
+        }
+    }
+
+    #[test]
+    fn a_split_waits_until_the_siblings_are_on_the_same_nodes() {
+        let rows: [(&[u32], &[u32], bool); 6] = [
+            (&[1], &[1], true),
+            (&[1, 2, 3], &[1, 2], true),
+            (&[1, 2], &[1, 2, 3], true),
+            (&[1], &[], false),
+            (&[1], &[1, 2, 3], false),
+            (&[1, 2, 3], &[2, 3], false),
+        ];
+        for (first, sibling, expected) in rows {
+            let table = merged();
+            for (partition, nodes) in table.initial().iter().zip([first, sibling]) {
+                let voters = nodes.iter().map(|no| ReplicaId { node: NodeNo(*no), incarnation: Incarnation(1) }.pack());
+                *partition.lock().membership = StoredMembership::new(None, Membership::new(vec![voters.collect()], []));
+            }
+            let may_split = table[0].may_order(&table[0].lock(), PartitionMapEpoch(2), NodeNo(1));
+            assert_eq!(may_split, expected, "{first:?} and {sibling:?}");
         }
     }
 

@@ -154,14 +154,13 @@ async fn the_most_recent_disk_starts_the_generation() {
     assert_eq!(begun.partitions[1].voters, [replica(1, 2)]);
 }
 
-/// The power has failed during a merge. Each row has the generation, epoch and index of both partitions on node 1, which
-/// has the last writes to the keys of the second, and on node 2.
+/// The power has failed during a split. Each row has the generation, epoch and index of both partitions on node 1, which
+/// has the latest state of all keys, and on node 2.
 #[tokio::test]
-async fn the_disk_with_the_last_writes_wins_during_a_merge() {
-    let merged_and_closed = [[(2, 1, 80), (2, 1, 70)], [(2, 0, 60), (2, 1, 71)]];
-    let both_merged = [[(2, 1, 80), (2, 1, 70)], [(2, 1, 79), (2, 1, 71)]];
-    let restarted_and_outdated = [[(2, 0, 5), (2, 0, 5)], [(1, 1, 80), (1, 1, 70)]];
-    for disks in [merged_and_closed, both_merged, restarted_and_outdated] {
+async fn the_disk_with_the_last_writes_wins_during_a_split() {
+    let returned_and_empty = [[(2, 2, 80), (2, 1, 70)], [(2, 1, 60), (2, 1, 71)]];
+    let restarted_and_outdated = [[(2, 1, 5), (2, 1, 5)], [(1, 2, 80), (1, 2, 70)]];
+    for disks in [returned_and_empty, restarted_and_outdated] {
         let mut state = running(3, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
         apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
@@ -171,7 +170,7 @@ async fn the_disk_with_the_last_writes_wins_during_a_merge() {
         }
         (1..=3).for_each(|name| drop(apply(register(name, 2))));
         state.partitions.iter_mut().for_each(|record| record.generation = 2);
-        (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(1), true);
+        (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
         let leader = leader(state, []);
         for (no, disk) in (1..).zip(disks) {
             let saved = |(id, (generation, epoch, index))| {

@@ -8,6 +8,7 @@ use crate::replicas::manager::ReplicaManager;
 use larder_base::clock::UnixMs;
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
 use larder_replication::partition::{Partition, Role};
@@ -34,7 +35,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if has_items {
             survivor.apply_rest().await;
         }
-        let (partition, map_epoch) = (self.partition(id), assignment.map_epoch);
+        let (partition, map_epoch) = (self.partition(id), self.first_epoch(assignment));
         let (last, own_epoch) = (partition.last_applied().filter(|_| has_items), partition.map_epoch());
         // The entries of a merge or split were lost with the majority, and no node will order them again.
         let has_missed_epoch = has_items
@@ -77,7 +78,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         source: Source,
     ) {
         let (slot, begun) = (&self.slots[id.index()], Some((assignment.generation, assignment.replica)));
-        let map_epoch = assignment.map_epoch.max(self.routes.map_epoch());
+        let map_epoch = self.first_epoch(assignment).max(self.routes.map_epoch());
         let shape = match id.0 < self.initial_count() {
             true => KeyspaceShape::of(map_epoch, id == PartitionId(0), self.initial_count()),
             false => KeyspaceShape::FIRST,
@@ -92,8 +93,25 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         (self.cores[self.core_of(id)])(Box::pin(async move { replicas.begin_from_disk(id, &assignment, shape).await }));
     }
 
+    /// The epoch that a generation must have at least. Once the first partition is split here, it has no keys left to
+    /// return to a sibling.
+    fn first_epoch(&self, assignment: &Assignment) -> PartitionMapEpoch {
+        let is_split = |next: &PartitionMapEpoch| {
+            !next.is_single_partition() && self.partition(PartitionId(0)).map_epoch() == *next
+        };
+        assignment.next_epoch.filter(is_split).unwrap_or(assignment.map_epoch)
+    }
+
     async fn begin_from_disk(&self, id: PartitionId, assignment: &Assignment, shape: KeyspaceShape) {
         let (Some(stored), env) = (self.startup_checkpoint(), self.host.env) else { return };
+        // Like a survivor, it keeps the steps of a merge or split that it has taken. Writes may have followed them, and
+        // a replay could not repeat a change of shape.
+        let saved = assignment.next_epoch.and_then(|next| {
+            let saved = stored.section(id).ok().flatten().filter(|_| !stored.is_adopted())?.1.shape()?;
+            (saved.map_epoch == next || saved.extent == Extent::Returned && saved.map_epoch == next.before())
+                .then_some(saved)
+        });
+        let shape = saved.unwrap_or(shape);
         // Where keys were never merged, a later start finds the same items in a backup.
         let is_repeatable = stored.is_adopted() && shape == KeyspaceShape::FIRST;
         let origin = if is_repeatable { Origin::Earlier(Default::default()) } else { Origin::Elsewhere };
@@ -142,7 +160,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 (state.applied, state.solo_log) = (Some(first), Some(log));
             }
         }
-        if shape.extent == Extent::All {
+        if matches!(shape.extent, Extent::All | Extent::Closed) {
             self.partition(id).drop_taken().await;
         }
         if is_group {

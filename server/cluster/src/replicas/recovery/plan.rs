@@ -164,6 +164,7 @@ mod tests {
             planned: Vec::new(),
             target: vec![replica.node],
             map_epoch: Default::default(),
+            next_epoch: None,
         }
     }
 
