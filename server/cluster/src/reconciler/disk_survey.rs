@@ -41,9 +41,11 @@ struct Offer {
     /// Whether the file has all of the partition's keys.
     is_whole: bool,
     generation: u32,
-    /// During a merge or split, the epochs of the partition and of the first one on this disk. The latter tells
-    /// whether keys have moved between the two, which the partition's own log does not show.
-    epochs: Option<(PartitionMapEpoch, PartitionMapEpoch)>,
+    /// Its epoch, during a merge or split.
+    epoch: Option<PartitionMapEpoch>,
+    /// Whether that merge or split has moved its keys on this disk. The log of a partition that has no keys of its own
+    /// does not show that.
+    has_switched: bool,
     position: Position,
     node: NodeNo,
 }
@@ -150,8 +152,11 @@ impl DiskSurvey {
             for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
                 let is_whole =
                     has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
-                let epochs = state.keys.under_way.then(|| (position.map_epoch, first_epoch.unwrap_or_default()));
-                let offer = Offer { is_whole, generation: position.generation, epochs, position, node: no };
+                let epoch = state.keys.under_way.then_some(position.map_epoch);
+                let has_switched = first_epoch == Some(state.keys.map_epoch)
+                    && epoch.is_some_and(|epoch| epoch.is_single_partition() || Some(epoch) == first_epoch);
+                let offer =
+                    Offer { is_whole, generation: position.generation, epoch, has_switched, position, node: no };
                 let latest = homes.latest.entry(partition).or_insert(offer);
                 if !planted(Bug::OlderDiskWins) {
                     *latest = (*latest).max(offer);
@@ -211,6 +216,11 @@ impl DiskSurvey {
         let position = self.latest.get(&PartitionId(partition))?.position;
         let applied = if position.generation >= record.generation { position.applied } else { Default::default() };
         Some(applied.max((0, 0, 1)))
+    }
+
+    /// Whether an unfinished merge or split has moved the partition's keys on the best disk.
+    pub(crate) fn has_switched(&self, partition: u16) -> bool {
+        self.latest.get(&PartitionId(partition)).is_some_and(|offer| offer.has_switched)
     }
 
     /// The first replica for a partition without voters. `None` if not known yet.

@@ -64,6 +64,11 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
     let Choice { survivor, loses_entries } = choose(&statuses, on_disk, needs_disks(&**node, state, record));
     // A live replica that may lack writes would serve stale values.
     let survivor = survivor.filter(|_| saved || !state.prefers_empty(record) || !needs_disks(&**node, state, record));
+    // A live replica with the same log may lack keys that its sibling on that disk has handed over.
+    let is_on_disk = |(_, status): &(ReplicaId, ReplicaStatus)| Some(status.usable()) <= on_disk;
+    let is_overtaken =
+        disks.has_switched(partition) && needs_disks(&**node, state, record) && statuses.iter().all(is_on_disk);
+    let survivor = survivor.filter(|_| !is_overtaken);
     if survivor.is_none() {
         abandoned.extend(statuses.iter().map(|(replica, _)| *replica));
     }

@@ -153,9 +153,7 @@ impl Router {
                 if !is_done && !partition.merge_or_split_now(None, map_epoch) {
                     return Submission::refused(Refusal::NotLeader(None));
                 }
-                let bytes = Bytes::from_static(b"+OK\r\n");
-                let ends = [bytes.len() as u32].into_iter().collect();
-                return Submission::Now(SubBatchOutcome::Applied(Replies { bytes, ends, ..Replies::default() }));
+                return Submission::Now(SubBatchOutcome::Applied(ok()));
             }
         }
         if !guard.keyspace.serves(batch.scope()) {
@@ -328,4 +326,11 @@ impl Router {
         let running = partition.worker().and_then(|thread| self.node.clients().scripts.running.on(thread));
         !threshold.is_zero() && running.is_some_and(|time| time > threshold)
     }
+}
+
+/// The reply to a step of a merge or split that needs no log entry.
+fn ok() -> Replies {
+    let bytes = Bytes::from_static(b"+OK\r\n");
+    let ends = [bytes.len() as u32].into_iter().collect();
+    Replies { bytes, ends, ..Replies::default() }
 }

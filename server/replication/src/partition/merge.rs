@@ -102,7 +102,6 @@ impl Partition {
         MergeOutcome::Done
     }
 
-    /// Performs this replica's part of a merge or split entry, unless the entry's precondition fails.
     /// Whether this partition's leader, on the node `me`, may order the step to `map_epoch`. A split drops the keys of
     /// absent siblings, so it waits until each has a voter here, and most of its voters beside those of the first
     /// partition. After a power cut, their generations may have begun on different nodes.
@@ -121,6 +120,7 @@ impl Partition {
         })
     }
 
+    /// Performs this replica's part of a merge or split entry, unless the entry's precondition fails.
     fn try_merge_or_split(
         &self,
         all: &[Arc<Self>],

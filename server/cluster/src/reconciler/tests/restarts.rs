@@ -154,8 +154,8 @@ async fn the_most_recent_disk_starts_the_generation() {
     assert_eq!(begun.partitions[1].voters, [replica(1, 2)]);
 }
 
-/// The power has failed during a split. Each row has the generation, epoch and index of both partitions on node 1, which
-/// has the latest state of all keys, and on node 2.
+/// The power has failed during a split. Each row has the generation, epoch and index of both partitions on node 1,
+/// which has the latest state of all keys, and on node 2.
 #[tokio::test]
 async fn the_disk_with_the_last_writes_wins_during_a_split() {
     let returned_and_empty = [[(2, 2, 80), (2, 1, 70)], [(2, 1, 60), (2, 1, 71)]];
@@ -168,7 +168,9 @@ async fn the_disk_with_the_last_writes_wins_during_a_split() {
             let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
             apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
         }
-        (1..=3).for_each(|name| drop(apply(register(name, 2))));
+        for name in 1..=3 {
+            apply(register(name, 2));
+        }
         state.partitions.iter_mut().for_each(|record| record.generation = 2);
         (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
         let leader = leader(state, []);
@@ -183,6 +185,34 @@ async fn the_disk_with_the_last_writes_wins_during_a_split() {
             begin_partitions(&leader, &leader.state()).await.unwrap();
         }
         assert!(leader.state().partitions.iter().all(|record| record.voters == [replica(1, 2)]), "{disks:?}");
+    }
+}
+
+/// Two nodes have split the first partition and lost power. The third has the same log of the second, but no keys.
+#[tokio::test]
+async fn a_disk_that_has_got_its_keys_back_wins_over_a_live_replica() {
+    for (first_epoch, expected) in [(2, replica(1, 2)), (1, replica(3, 1))] {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        for partition in 0..2 {
+            let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+            apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        }
+        for name in 1..=2 {
+            apply(register(name, 2));
+        }
+        (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
+        let leader = leader(state, [(NodeNo(3), ReplicaStatus { last: (1, 1, 70), ..ReplicaStatus::default() })]);
+        let saved = |(id, epoch)| {
+            let map_epoch = PartitionMapEpoch(epoch);
+            (PartitionId(id), Position { generation: 1, map_epoch, applied: (1, 1, 70), ..Position::default() })
+        };
+        leader.saved.lock().insert(NodeNo(1), Some([(0, first_epoch), (1, 1)].map(saved).into()));
+        for _ in 0..2 {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+        }
+        assert_eq!(leader.state().partitions[1].voters, [expected]);
     }
 }
 
