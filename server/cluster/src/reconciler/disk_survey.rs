@@ -130,37 +130,9 @@ impl DiskSurvey {
             return Ok(homes);
         };
         for (no, answer) in answers {
-            let OrderReply::DiskPositions(Some(mut positions)) = answer else {
-                homes.is_complete = false;
-                continue;
-            };
-            positions
-                .retain(|(id, position)| state.partition(*id).is_none_or(|it| Some(position.generation) >= it.emptied));
-            for (partition, position) in &positions {
-                // A sole voter that ended before it had loaded its items still has the last state of the generation
-                // before.
-                let is_sole = |record: &&PartitionRecord| matches!(record.voters[..], [only] if only.node == no);
-                let own =
-                    state.partition(*partition).filter(is_sole).filter(|_| position.is_final || position.is_logged);
-                let replica = (*partition, no, own.map_or(position.generation, |record| record.generation));
-                homes.logs.extend((position.is_final || position.is_logged).then_some(replica));
-                homes.unbroken.extend((!position.has_gap).then_some(replica));
-            }
-            // The first partition takes merged keys from one file, which may be from before the merge.
-            let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
-            let first_epoch = positions.iter().find(|(id, _)| id.0 == 0).map(|(_, at)| at.map_epoch);
-            for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
-                let is_whole =
-                    has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
-                let epoch = state.keys.under_way.then_some(position.map_epoch);
-                let has_switched = first_epoch == Some(state.keys.map_epoch)
-                    && epoch.is_some_and(|epoch| epoch.is_single_partition() || Some(epoch) == first_epoch);
-                let offer =
-                    Offer { is_whole, generation: position.generation, epoch, has_switched, position, node: no };
-                let latest = homes.latest.entry(partition).or_insert(offer);
-                if !planted(Bug::OlderDiskWins) {
-                    *latest = (*latest).max(offer);
-                }
+            match answer {
+                OrderReply::DiskPositions(Some(positions)) => homes.add_disk(state, no, positions),
+                _ => homes.is_complete = false,
             }
         }
         let may_be_elsewhere = |(id, record): (u16, &PartitionRecord)| {
@@ -170,6 +142,34 @@ impl DiskSurvey {
         let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(may_be_elsewhere);
         homes.is_complete &= !(may_be_retained && state.nodes.keys().any(awaited));
         Ok(homes)
+    }
+
+    fn add_disk(&mut self, state: &MetadataState, no: NodeNo, mut positions: Vec<(PartitionId, Position)>) {
+        positions
+            .retain(|(id, position)| state.partition(*id).is_none_or(|it| Some(position.generation) >= it.emptied));
+        for (partition, position) in &positions {
+            // A sole voter that ended before it had loaded its items still has the last state of the generation before.
+            let is_sole = |record: &&PartitionRecord| matches!(record.voters[..], [only] if only.node == no);
+            let own = state.partition(*partition).filter(is_sole).filter(|_| position.is_final || position.is_logged);
+            let replica = (*partition, no, own.map_or(position.generation, |record| record.generation));
+            self.logs.extend((position.is_final || position.is_logged).then_some(replica));
+            self.unbroken.extend((!position.has_gap).then_some(replica));
+        }
+        // The first partition takes merged keys from one file, which may be from before the merge.
+        let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
+        let first_epoch = positions.iter().find(|(id, _)| id.0 == 0).map(|(_, at)| at.map_epoch);
+        for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
+            let is_whole =
+                has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
+            let epoch = state.keys.under_way.then_some(position.map_epoch);
+            let has_switched = first_epoch == Some(state.keys.map_epoch)
+                && epoch.is_some_and(|epoch| epoch.is_single_partition() || Some(epoch) == first_epoch);
+            let offer = Offer { is_whole, generation: position.generation, epoch, has_switched, position, node: no };
+            let latest = self.latest.entry(partition).or_insert(offer);
+            if !planted(Bug::OlderDiskWins) {
+                *latest = (*latest).max(offer);
+            }
+        }
     }
 
     /// Whether a partition that has lost its majority still has every acknowledged write: all its nodes shut down

@@ -60,15 +60,7 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
         }) || planted(Bug::UnreachableIsDead),
         "a new generation begins without the report of a live replica"
     );
-    let on_disk = disks.furthest(partition, record);
-    let Choice { survivor, loses_entries } = choose(&statuses, on_disk, needs_disks(&**node, state, record));
-    // A live replica that may lack writes would serve stale values.
-    let survivor = survivor.filter(|_| saved || !state.prefers_empty(record) || !needs_disks(&**node, state, record));
-    // A live replica with the same log may lack keys that its sibling on that disk has handed over.
-    let is_on_disk = |(_, status): &(ReplicaId, ReplicaStatus)| Some(status.usable()) <= on_disk;
-    let is_overtaken =
-        disks.has_switched(partition) && needs_disks(&**node, state, record) && statuses.iter().all(is_on_disk);
-    let survivor = survivor.filter(|_| !is_overtaken);
+    let Choice { survivor, loses_entries } = choose_among(node, state, partition, disks, &statuses, saved);
     if survivor.is_none() {
         abandoned.extend(statuses.iter().map(|(replica, _)| *replica));
     }
@@ -148,6 +140,25 @@ struct Choice {
     /// Whether a replica has entries that cannot be used, and that no disk has. Entries that were logged after the
     /// effects of a lost script cannot be applied on top of those effects.
     loses_entries: bool,
+}
+
+/// [`choose`], except where no live replica may be used. `saved`: no acknowledged write is lost.
+fn choose_among<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &MetadataState,
+    partition: u16,
+    disks: &DiskSurvey,
+    statuses: &[(ReplicaId, ReplicaStatus)],
+    saved: bool,
+) -> Choice {
+    let record = &state.partitions[usize::from(partition)];
+    let (on_disk, needs_disks) = (disks.furthest(partition, record), needs_disks(&**node, state, record));
+    let choice = choose(statuses, on_disk, needs_disks);
+    // A live replica that may lack writes would serve stale values.
+    let is_stale = !saved && state.prefers_empty(record);
+    // One with the same log may lack keys that its sibling on that disk has handed over.
+    let is_overtaken = disks.has_switched(partition) && statuses.iter().all(|(_, it)| Some(it.usable()) <= on_disk);
+    Choice { survivor: choice.survivor.filter(|_| !(needs_disks && (is_stale || is_overtaken))), ..choice }
 }
 
 /// Chooses between the live replicas and the disks. `on_disk` is the last entry on any disk.
