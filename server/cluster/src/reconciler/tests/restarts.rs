@@ -115,9 +115,8 @@ async fn a_disk_goes_before_a_living_replica_that_has_less() {
     }
 }
 
-/// All nodes have restarted. No partition starts before it is known which disk has its latest state.
-#[tokio::test]
-async fn the_most_recent_disk_starts_the_generation() {
+/// Two partitions with voters on three nodes, of which the first `count` have restarted.
+fn with_restarted(count: u8) -> MetadataState {
     let mut state = running(3, &[1, 2, 3]);
     let mut apply = |command| state.apply(command).unwrap();
     apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
@@ -125,9 +124,16 @@ async fn the_most_recent_disk_starts_the_generation() {
         let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
         apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
     }
-    for name in 1..=3 {
+    for name in 1..=count {
         apply(register(name, 2));
     }
+    state
+}
+
+/// All nodes have restarted. No partition starts before it is known which disk has its latest state.
+#[tokio::test]
+async fn the_most_recent_disk_starts_the_generation() {
+    let state = with_restarted(3);
     let saved = |partition, generation, index| {
         let position = Position { generation, applied: (1, 1, index), ..Position::default() };
         (PartitionId(partition), position)
@@ -161,16 +167,7 @@ async fn the_disk_with_the_last_writes_wins_during_a_split() {
     let returned_and_empty = [[(2, 2, 80), (2, 1, 70)], [(2, 1, 60), (2, 1, 71)]];
     let restarted_and_outdated = [[(2, 1, 5), (2, 1, 5)], [(1, 2, 80), (1, 2, 70)]];
     for disks in [returned_and_empty, restarted_and_outdated] {
-        let mut state = running(3, &[1, 2, 3]);
-        let mut apply = |command| state.apply(command).unwrap();
-        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
-        for partition in 0..2 {
-            let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
-            apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
-        }
-        for name in 1..=3 {
-            apply(register(name, 2));
-        }
+        let mut state = with_restarted(3);
         state.partitions.iter_mut().for_each(|record| record.generation = 2);
         (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
         let leader = leader(state, []);
@@ -192,16 +189,7 @@ async fn the_disk_with_the_last_writes_wins_during_a_split() {
 #[tokio::test]
 async fn a_disk_that_has_got_its_keys_back_wins_over_a_live_replica() {
     for (first_epoch, expected) in [(2, replica(1, 2)), (1, replica(3, 1))] {
-        let mut state = running(3, &[1, 2, 3]);
-        let mut apply = |command| state.apply(command).unwrap();
-        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
-        for partition in 0..2 {
-            let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
-            apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
-        }
-        for name in 1..=2 {
-            apply(register(name, 2));
-        }
+        let mut state = with_restarted(2);
         (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
         let leader = leader(state, [(NodeNo(3), ReplicaStatus { last: (1, 1, 70), ..ReplicaStatus::default() })]);
         let saved = |(id, epoch)| {
