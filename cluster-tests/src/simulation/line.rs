@@ -6,10 +6,11 @@
 
 use super::cluster::Cluster;
 use super::extras::ask;
-use super::node::Connection;
+use super::node::{Connection, Node};
 use super::runtime::{Sim, ms, sleep};
 use crate::process::{Value, encode, read_value};
 use larder_base::ids::NodeNo;
+use larder_keyspace::key_map::KeyMap;
 use larder_replication::partition::{Partition, Role};
 use openraft::AsyncRuntime;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ const WAIT_SECONDS: &[u8] = b"60";
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often the leader's count of waiting clients is polled, and the milliseconds in between.
 const POLLS: (u64, u64) = (1_000, 5);
-/// Maximum attempts, each with another queue. A retry is needed after a lost message, or after a leader change, which
-/// makes all clients queue up again.
+/// Maximum attempts, each with another queue. A retry is needed after a lost message, and after a leader change or
+/// a key migration, which make clients queue up again.
 const TRIES: u32 = 5;
 
 /// Fails if clients are served in another order than that of their arrival.
@@ -36,7 +37,7 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
             continue;
         };
         // The clients that waited before have disconnected or timed out.
-        if number == 0 && !led.await_blocked(0).await && led.is_still_leader() {
+        if number == 0 && !led.await_blocked(0).await && led.is_undisturbed() {
             return Err(format!(
                 "{} wait at node {} though no client is blocked",
                 led.partition.waiting().0,
@@ -44,7 +45,7 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
             ));
         }
         let served = led.serve(cluster, queue.as_bytes()).await;
-        match led.is_still_leader() {
+        match led.is_undisturbed() {
             true if served? => {
                 cluster.network.counters.line.add(CLIENTS as u64);
                 return Ok(());
@@ -60,24 +61,29 @@ struct QueueLeader {
     partition: Arc<Partition>,
     leader: NodeNo,
     term: u64,
+    node: Arc<Node>,
+    map: Arc<KeyMap>,
 }
 
 impl QueueLeader {
     fn find(cluster: &Cluster, queue: &[u8]) -> Option<Self> {
         cluster.network.nodes().into_iter().find_map(|node| {
             let routes = &node.member.routes;
-            let partition = Arc::clone(routes.partitions().by_id(routes.key_map().partition_of(queue)));
+            let map = routes.key_map();
+            let partition = Arc::clone(routes.partitions().by_id(map.partition_of(queue)));
             let (role, term) = {
                 let state = partition.lock();
                 (state.role, state.term)
             };
-            (role == Role::Leader).then_some(Self { partition, leader: node.member.me.node, term })
+            (role == Role::Leader).then_some(Self { partition, leader: node.member.me.node, term, node, map })
         })
     }
 
-    fn is_still_leader(&self) -> bool {
+    /// Whether the replica still leads in the same term, and no keys have migrated.
+    fn is_undisturbed(&self) -> bool {
+        let is_current = self.node.member.routes.is_current(&self.map);
         let state = self.partition.lock();
-        (state.role, state.term) == (Role::Leader, self.term)
+        is_current && (state.role, state.term) == (Role::Leader, self.term)
     }
 
     /// Waits until `count` clients are waiting; false if that takes too long.
