@@ -55,6 +55,11 @@ impl Assignment {
         self.voters.contains(&self.replica) || self.planned.contains(&self.replica)
     }
 
+    /// Whether invalidations have skipped this generation while its only replica was stopped. It must not serve again.
+    pub fn has_missed_invalidations(&self) -> bool {
+        self.last_loss > Some(self.generation)
+    }
+
     /// Whether this node should hold a replica.
     pub fn is_wanted(&self) -> bool {
         !self.is_forfeited && (self.target.contains(&self.replica.node) || self.may_vote())

@@ -229,3 +229,20 @@ async fn replicas_that_were_still_being_filled_do_not_win_over_a_disk() {
         assert_eq!((record.generation, record.voters), (2, vec![expected]), "{disk}, {filled}");
     }
 }
+
+#[tokio::test]
+async fn a_partition_does_not_move_while_its_only_replica_is_stopped() {
+    let mut state = running(3, &[3]);
+    state.shared_settings.insert("on-partition-loss".into(), "miss".into());
+    let mut apply = |command| state.apply(command).unwrap();
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+    apply(Command::ChangeSettings { replicas: 1 });
+    for (partition, node) in [(0, 1), (1, 2)] {
+        let (membership, voters) = (FIRST_MEMBERSHIP, vec![replica(node, 1)]);
+        apply(Command::SettlePartition { partition, generation: 1, membership, voters });
+    }
+    apply(Command::Stopped { node: replica(1, 1) });
+    let leader = leader(state, []);
+    start_moves(&leader, &leader.state()).await.unwrap();
+    assert_eq!(*leader.work.lock(), [PartitionId(1)].into());
+}

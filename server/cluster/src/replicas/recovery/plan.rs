@@ -82,6 +82,8 @@ pub(crate) fn plan(
     let is_first = assignment.is_sole_voter();
     match memory {
         MemoryState::Starting if replica >= me => Plan::Keep,
+        // Only a new generation drops tagged items.
+        MemoryState::Starting if assignment.has_missed_invalidations() => Plan::NewId,
         MemoryState::Starting => match disk() {
             DiskState::Unknown => Plan::AwaitDisk,
             state if state == (DiskState::Replica { generation, replica }) => Plan::Resume,
@@ -182,6 +184,8 @@ mod tests {
         let [survivor, disk, nothing] = [Source::Survivor, Source::Disk, Source::Nothing].map(NewGeneration);
         let rows = [
             (kept.clone(), Starting, whole(5, EARLIER), Resume),
+            (Assignment { last_loss: Some(5), ..kept.clone() }, Starting, whole(5, EARLIER), Resume),
+            (Assignment { last_loss: Some(6), ..kept.clone() }, Starting, None, NewId),
             (kept.clone(), Starting, whole(4, EARLIER), NewId),
             (kept.clone(), Starting, whole(5, id(1, 0)), NewId),
             (kept.clone(), Starting, items(5), NewId),

@@ -28,6 +28,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 enum ResumeError {
     #[error("the disk lacks its items, or some of its votes or entries")]
     Incomplete,
+    #[error("tags were invalidated while it was stopped")]
+    MissedInvalidations,
     #[error("the items saved here cannot be read")]
     Unreadable,
     #[error("another replica knows of votes or acknowledgements that the disk lacks: it was rolled back")]
@@ -95,6 +97,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 Plan::Resume => break,
                 // The others may need this replica's vote, and the disk may have room again soon.
                 Plan::AwaitDisk if !self.is_stopped() => RT::sleep(RETRY_PAUSE).await,
+                _ if assignment.has_missed_invalidations() => return Err(ResumeError::MissedInvalidations),
                 _ => return Err(ResumeError::Incomplete),
             }
         }
