@@ -155,3 +155,26 @@ fn invalidations_and_feeds_go_on_while_a_node_is_stopped() {
         assert_eq!(values(&cluster[2]), ["old"; KEYS]);
     }
 }
+
+#[test]
+fn invalidations_do_not_skip_a_node_that_stopped_with_locks() {
+    let mut cluster = filled();
+    let keys: Vec<String> = (0..KEYS).map(|key| key.to_string()).collect();
+    let mut command: Vec<&[u8]> = vec![b"EVAL", b"redis.call('DEL', KEYS[1]) while true do end"];
+    let count = KEYS.to_string();
+    command.extend([&count].into_iter().chain(&keys).map(String::as_bytes));
+    let mut script = cluster[1].connect().unwrap();
+    script.queue(&command);
+    script.flush().unwrap();
+    wait_until("the script holds locks", LIMIT, || {
+        (cluster[0].metric::<u64>("larder_distributed_transaction_locks") > 0).then_some(()).ok_or("none".to_owned())
+    });
+    cluster[0].stop(LIMIT);
+    cluster[1].wait_reply("SCRIPT KILL", "OK");
+    assert!(matches!(script.read().unwrap(), Value::Error(_)));
+    let refusal = cluster[2].ask("CACHE.INVALIDATE TAGS 1 changed");
+    assert!(matches!(refusal, Value::Error(_)), "{refusal:?}");
+    cluster[0].start_again();
+    cluster[2].wait_reply("CACHE.INVALIDATE TAGS 1 changed", "OK");
+    assert_eq!(values(&cluster[2]), ["old"; KEYS]);
+}

@@ -319,12 +319,11 @@ async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<MetadataState
         !wanted.is_empty()
             && !record.voters.is_empty()
             && !forgotten
+            // It has no leader to change its voters, and with a planned change invalidations could not skip it.
+            && !state.is_stopped(record)
             && (record.planned.is_some() || !record.voters.iter().copied().eq(wanted.iter().copied()))
     };
-    // These have no leader to change their voters, and with a planned change invalidations could not skip them.
-    let stopped = state.stopped_partitions();
     let mut waiting: Vec<PartitionId> = (0..state.partitions.len() as u16)
-        .filter(|id| !stopped.contains(id))
         .map(PartitionId)
         .filter(|id| differs(&state.partitions[id.index()]) && !node.work().lock().contains(id))
         .collect();

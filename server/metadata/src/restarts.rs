@@ -47,12 +47,16 @@ impl MetadataState {
     /// With `on-partition-loss miss`, the partitions whose only replica has shut down. They serve again only in a new
     /// generation, and no keys migrate to or from them.
     pub fn stopped_partitions(&self) -> Vec<u16> {
-        let is_stopped = |record: &PartitionRecord| match (&record.voters[..], &record.planned) {
+        let all = (0..).zip(&self.partitions).filter(|(_, record)| self.is_stopped(record) && self.tolerates_loss());
+        all.map(|(id, _)| id).collect()
+    }
+
+    /// Whether a partition's only replica has shut down, and no change of its voters is planned.
+    pub fn is_stopped(&self, record: &PartitionRecord) -> bool {
+        match (&record.voters[..], &record.planned) {
             ([only], None) => self.nodes.get(&only.node).is_some_and(|node| node.stopped),
             _ => false,
-        };
-        let all = (0..).zip(&self.partitions).filter(|(_, record)| is_stopped(record) && self.tolerates_loss());
-        all.map(|(id, _)| id).collect()
+        }
     }
 
     pub(super) fn skip_invalidation(&mut self, partitions: &[u16]) -> MetadataResponse {

@@ -24,6 +24,8 @@ const SILENT_NS: u64 = LEASE_NS / 4 * 5;
 const RESTART_NS: u64 = 60_000_000_000;
 /// How long a grantor's report counts, and the pause after a failed proposal.
 const REPORT_NS: u64 = 500_000_000;
+/// How often a node that shuts down checks whether transactions have released their locks.
+const LOCK_POLL: Duration = Duration::from_millis(1);
 const GRANTORS_MIN: usize = 2;
 /// The end of a lease needs reports from a majority of its grantors. So up to this many, all other nodes are.
 const GRANTORS_MAX: usize = 16;
@@ -163,14 +165,26 @@ impl<RT: AsyncRuntime> Member<RT> {
         join_all(grantors.map(|to| self.links.call(*to, service::NODE_LEASE, body.clone(), timeout))).await;
     }
 
-    /// Stops the replicas for good. With `on-partition-loss miss`, invalidations then go on without them.
+    /// Stops the replicas for good. With `on-partition-loss miss`, invalidations then go on without them, unless a
+    /// transaction holds a lock here: it could store a tagged value after the restart has dropped the others.
     pub async fn stop_replicas(&self) {
-        self.replicas.stop_all().await;
         let state = self.metadata.state();
-        if state.tolerates_loss() && state.nodes.len() > 1 {
+        let is_skippable = state.tolerates_loss() && state.nodes.len() > 1;
+        let until_ns = (self.env.boot_ns)() + REPORT_NS;
+        while is_skippable && self.may_have_locks() && (self.env.boot_ns)() < until_ns {
+            (self.env.sleep)(LOCK_POLL).await;
+        }
+        self.replicas.stop_all().await;
+        if is_skippable && !self.may_have_locks() {
             let stopped = self.metadata.propose(MetadataCommand::Stopped { node: self.me });
             self.env.timeout(Duration::from_nanos(REPORT_NS), stopped).await;
         }
+    }
+
+    /// Whether a transaction holds a lock in a partition here, or offloaded work hides that.
+    fn may_have_locks(&self) -> bool {
+        let mut partitions = self.routes.partitions().iter();
+        partitions.any(|partition| partition.enter().is_none_or(|state| state.keyspace.transactions().has_locks()))
     }
 
     /// The members that follow this one by number, reachable ones first. None in a cluster of fewer than three.
