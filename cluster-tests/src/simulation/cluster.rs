@@ -33,6 +33,7 @@ struct Machine {
     identity: Identity,
     /// Present if the run uses persistence.
     disk: Option<Arc<Disk>>,
+    /// As it was when the machine was added, or last went down.
     clock: MachineClock,
     pid: Option<Pid>,
     /// It has left the cluster, or will never be started again.
@@ -115,6 +116,8 @@ impl Cluster {
     pub fn boot(self: &Arc<Self>, index: usize) {
         let (pid, identity, disk) = {
             let mut machines = self.machines.lock();
+            let others_are_ahead =
+                machines.iter().enumerate().any(|(other, it)| other != index && !it.gone && it.clock.is_far_ahead());
             let machine = &mut machines[index];
             if machine.pid.is_some() || machine.gone {
                 return;
@@ -125,6 +128,10 @@ impl Cluster {
                 if !(planted(Bug::RestartReusesId) && last.0 > 0) {
                     last.0 += 1;
                 }
+            }
+            // Two nodes that restart with clocks far ahead cannot tell that from the time that they were down.
+            if others_are_ahead {
+                machine.clock.correct();
             }
             let mut clock = machine.clock;
             clock.judgement = SkewCorrection::default();
@@ -414,7 +421,7 @@ impl Cluster {
             let Some(pid) = self.pid(index) else { continue };
             current().set_clock(pid, |clock, now_ns| {
                 clock.resume(now_ns);
-                clock.wall_offset_ms = clock.wall_offset_ms.clamp(-400, 400);
+                clock.correct();
             });
             while current().is_paused(pid) {
                 current().resume(pid);

@@ -60,6 +60,16 @@ impl MachineClock {
         (EPOCH_MS + elapsed).saturating_add_signed(self.wall_offset_ms)
     }
 
+    /// Whether the wall clock is so far ahead that its node must not follow it.
+    pub fn is_far_ahead(&self) -> bool {
+        self.wall_offset_ms > 1_000
+    }
+
+    /// Sets the wall clock, up to a small error.
+    pub fn correct(&mut self) {
+        self.wall_offset_ms = self.wall_offset_ms.clamp(-400, 400);
+    }
+
     /// The wall time that the node uses, after judging the system's clock.
     pub fn wall_ms(&self, now_ns: u64) -> u64 {
         self.judgement.wall_ms(self.system_ms(now_ns), self.boot_ns(now_ns))
