@@ -178,3 +178,23 @@ fn invalidations_do_not_skip_a_node_that_stopped_with_locks() {
     cluster[2].wait_reply("CACHE.INVALIDATE TAGS 1 changed", "OK");
     assert_eq!(values(&cluster[2]), ["old"; KEYS]);
 }
+
+#[test]
+fn invalidations_skip_a_node_that_stops_amid_short_transactions() {
+    let mut cluster = filled();
+    for _ in 0..3 {
+        let mut clients: Vec<_> = (0..8).map(|_| cluster[1].connect().unwrap()).collect();
+        for (number, client) in clients.iter_mut().enumerate() {
+            let pairs: String = (0..20).map(|key| format!(" load{number}:{key} value")).collect();
+            let command = format!("MSET{pairs}");
+            (0..1_000).for_each(|_| client.queue(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>()));
+        }
+        clients.iter_mut().for_each(|client| client.flush().unwrap());
+        cluster[0].stop(LIMIT);
+        assert!(!cluster[0].log().contains("tag invalidations wait"));
+        drop(clients);
+        cluster[2].wait_reply("CACHE.INVALIDATE TAGS 1 changed", "OK");
+        cluster[0].start_again();
+        cluster.wait_ready();
+    }
+}

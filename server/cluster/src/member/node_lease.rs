@@ -24,7 +24,9 @@ const SILENT_NS: u64 = LEASE_NS / 4 * 5;
 const RESTART_NS: u64 = 60_000_000_000;
 /// How long a grantor's report counts, and the pause after a failed proposal.
 const REPORT_NS: u64 = 500_000_000;
-/// How often a node that shuts down checks whether transactions have released their locks.
+/// How long a node that shuts down waits for transactions to release their locks, and how often it checks. One that
+/// waits in a lock queue gives up after a second.
+const DRAIN_LOCKS_NS: u64 = 1_500_000_000;
 const LOCK_POLL: Duration = Duration::from_millis(1);
 const GRANTORS_MIN: usize = 2;
 /// The end of a lease needs reports from a majority of its grantors. So up to this many, all other nodes are.
@@ -169,16 +171,20 @@ impl<RT: AsyncRuntime> Member<RT> {
     /// transaction holds a lock here: it could store a tagged value after the restart has dropped the others.
     pub async fn stop_replicas(&self) {
         let state = self.metadata.state();
-        let is_skippable = state.tolerates_loss() && state.nodes.len() > 1;
-        let until_ns = (self.env.boot_ns)() + REPORT_NS;
-        while is_skippable && self.may_have_locks() && (self.env.boot_ns)() < until_ns {
+        if !state.tolerates_loss() || state.nodes.len() == 1 {
+            return self.replicas.stop_all().await;
+        }
+        self.routes.partitions().iter().for_each(|it| it.run_or_defer(|state| state.refuse_new_locks()));
+        let until_ns = (self.env.boot_ns)() + DRAIN_LOCKS_NS;
+        while self.may_have_locks() && (self.env.boot_ns)() < until_ns {
             (self.env.sleep)(LOCK_POLL).await;
         }
         self.replicas.stop_all().await;
-        if is_skippable && !self.may_have_locks() {
-            let stopped = self.metadata.propose(MetadataCommand::Stopped { node: self.me });
-            self.env.timeout(Duration::from_nanos(REPORT_NS), stopped).await;
+        if self.may_have_locks() {
+            return tracing::warn!("a transaction or script is unfinished: tag invalidations wait for this node");
         }
+        let stopped = self.metadata.propose(MetadataCommand::Stopped { node: self.me });
+        self.env.timeout(Duration::from_nanos(REPORT_NS), stopped).await;
     }
 
     /// Whether a transaction holds a lock in a partition here, or offloaded work hides that.

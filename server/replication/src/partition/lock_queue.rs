@@ -100,6 +100,10 @@ impl Waiter {
         self.watch.is_some() || super::merge::map_epoch_in(&self.batch).is_some()
     }
 
+    fn takes_first_lock(&self, keyspace: &Keyspace) -> bool {
+        matches!(self.access, Access::Acquires(id) if keyspace.transactions().lock_of(id).is_none())
+    }
+
     fn is_free(&self, keyspace: &Keyspace, ahead: &Footprint) -> bool {
         match self.access {
             Access::Lists => self.earlier_locks.iter().all(|id| keyspace.transactions().lock_of(*id).is_none()),
@@ -122,6 +126,8 @@ pub(crate) struct LockQueue {
     /// [`Transactions::releases`](larder_keyspace::transactions::Transactions::releases) when turns were last given;
     /// `None` if the queue has changed since.
     checked_at: Option<u64>,
+    /// See [`PartitionState::refuse_new_locks`].
+    is_closed: bool,
 }
 
 /// When a sub-batch is checked against locks.
@@ -160,8 +166,14 @@ impl PartitionState {
     /// Whether a sub-batch must not run or be proposed now, because of locks or of those who wait for them.
     #[inline]
     pub fn is_blocked_by_locks(&self, batch: &[u8], watch: Option<&WatchToken>, check: LockCheck) -> bool {
-        (self.keyspace.transactions().has_locks() || !self.lock_queue.waiters.is_empty())
+        (self.keyspace.transactions().has_locks() || !self.lock_queue.waiters.is_empty() || self.lock_queue.is_closed)
             && self.check_locks(batch, watch, check)
+    }
+
+    /// Lets the locks drain before a shutdown. From now on, a transaction that has no lock here meets a conflict, and
+    /// waits for the next leader.
+    pub fn refuse_new_locks(&mut self) {
+        self.lock_queue.is_closed = true;
     }
 
     #[inline(never)]
@@ -169,6 +181,9 @@ impl PartitionState {
         let (locks, waiters) = (self.keyspace.transactions(), &self.lock_queue.waiters);
         match Access::of(batch) {
             Access::Lists => return locks.has_locks() && locks.holder(LockMode::Barrier).is_none() && !check.has_turn,
+            Access::Acquires(id) if !check.has_turn && self.lock_queue.is_closed && locks.lock_of(id).is_none() => {
+                return true;
+            }
             // The waiters may be waiting for the lock that a transaction extends.
             Access::Acquires(id) if !check.has_turn && !waiters.is_empty() && locks.lock_of(id).is_none() => {
                 let footprint = Footprint::of(batch, self.keyspace.seed());
@@ -214,7 +229,8 @@ impl PartitionState {
         }
         let mut ahead = Footprint::default();
         for waiter in &mut queue.waiters {
-            let is_held = is_quarantined && waiter.awaits_quarantine();
+            let is_held = is_quarantined && waiter.awaits_quarantine()
+                || queue.is_closed && waiter.takes_first_lock(&self.keyspace);
             if waiter.wake.is_some() && (!leads || !is_held && waiter.is_free(&self.keyspace, &ahead)) {
                 waiter.wake.take().into_iter().for_each(|wake| _ = wake.send(()));
             }
