@@ -173,7 +173,7 @@ impl Partition {
         if map_epoch.is_single_partition() {
             // Blocked commands are dismissed when the lock is released.
             state.keyspace.close(map_epoch);
-            drop_if_taken(first, state);
+            drop_if_taken(first.keyspace.shape(), state);
             if entry.is_none() {
                 state.log_epoch_change(map_epoch);
             }
@@ -247,6 +247,15 @@ impl Partition {
         }
     }
 
+    /// Drops the keys that await a merge in the siblings, if an arriving snapshot has them, too. This replica has
+    /// discarded its items for that snapshot, so it will never take them over.
+    pub(crate) async fn drop_taken_by(&self, arriving: KeyspaceShape) {
+        let Some(all) = self.siblings().filter(|_| self.is_first()) else { return };
+        for other in all.iter().filter(|other| other.extent() == Extent::Closed) {
+            drop_if_taken(arriving, &mut other.locked().await);
+        }
+    }
+
     /// [`Partition::drop_taken`] without waiting. Returns a partition whose offloaded work is in the way.
     pub fn drop_taken_now(&self) -> Option<Arc<Self>> {
         let all = self.siblings()?;
@@ -260,7 +269,7 @@ fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Pa
     match lock_all([first, other].into_iter()) {
         Ok(mut guards) => {
             if let [first, closed] = &mut guards[..] {
-                drop_if_taken(first, closed);
+                drop_if_taken(first.keyspace.shape(), closed);
             }
             Ok(())
         }
@@ -269,9 +278,10 @@ fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Pa
     }
 }
 
-/// Empties a closed partition if the first partition has been merged without it. Its keys would otherwise stay forever.
-fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
-    let (taken, waits) = (first.keyspace.shape(), closed.keyspace.shape());
+/// Empties a closed partition if the first partition, whose shape is `taken`, has been merged without it. Its keys
+/// would otherwise stay forever.
+fn drop_if_taken(taken: KeyspaceShape, closed: &mut PartitionGuard<'_>) {
+    let waits = closed.keyspace.shape();
     if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.map_epoch <= taken.map_epoch {
         reclaim::later(closed.keyspace.detach_closed());
         closed.give_up_panic_mark();
@@ -369,6 +379,18 @@ mod tests {
         let mut state = partition.lock();
         state.applied = Some(LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index });
         state.publish_memory();
+    }
+
+    #[test]
+    fn closed_keys_make_room_only_for_a_snapshot_that_has_them() {
+        let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
+        let table = PartitionTable::new([0, 1].map(new));
+        assert!(table[1].merge_or_split_now(None, PartitionMapEpoch(3)));
+        for (epoch, left) in [(1, Extent::Closed), (2, Extent::Closed), (3, Extent::Nothing)] {
+            let arriving = KeyspaceShape::of(PartitionMapEpoch(epoch), true, 2);
+            futures::FutureExt::now_or_never(table[0].drop_taken_by(arriving)).unwrap();
+            assert_eq!(table[1].extent(), left);
+        }
     }
 
     #[test]

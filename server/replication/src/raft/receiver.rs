@@ -46,6 +46,7 @@ pub(super) struct Replacement {
     pub index: u64,
     /// Its memory so far.
     pub bytes: usize,
+    pub shape: KeyspaceShape,
 }
 
 /// A snapshot that is arriving.
@@ -54,6 +55,7 @@ struct Incoming {
     from: ReplicaId,
     vote: Vote,
     meta: SnapshotMeta,
+    shape: KeyspaceShape,
     /// The partition's clock when the snapshot was taken.
     clock: UnixMs,
     speculative: Option<SpeculativeEntry>,
@@ -124,6 +126,7 @@ impl Receiver {
             from,
             vote,
             meta,
+            shape,
             clock,
             speculative,
             next: 0,
@@ -183,6 +186,7 @@ impl Receiver {
             from: incoming.from,
             index: incoming.meta.last_log_id?.index,
             bytes: incoming.bytes() as usize,
+            shape: incoming.shape,
         })
     }
 

@@ -69,21 +69,28 @@ pub(super) async fn make_room<RT: AsyncRuntime>(group: &Group<RT>) {
     if !replacement().is_some_and(|it| lacks_room(group, it.bytes)) || planted(Bug::ItemsAreHeldTwice) {
         return;
     }
-    let mut state = group.partition.locked().await;
-    let Some(Replacement { from, index, .. }) = replacement() else { return };
-    let (vote, extent) = (group.raft.server_metrics().borrow_watched().vote, state.keyspace.extent());
-    let follows_sender = vote.committed && vote.leader_id.node_id == from.pack();
-    // A sibling may need the keys of a merge or split, and a quarantine may end with the items that are here.
-    let is_needed = extent.is_in_transit() || extent.is_elsewhere() || state.panic_mark().is_some();
-    let is_stale = state.applied.is_some_and(|id| id.index < index) && !state.has_discarded_items();
-    let is_running = matches!(state.role, Role::Follower(_)) && !group.stopped.load(Ordering::SeqCst);
-    if follows_sender && is_stale && is_running && !is_needed {
-        let stale = state.discard_items(index);
-        drop(state);
-        let (partition, keys) = (group.partition.id().0, stale.total_len());
-        tracing::warn!(partition, keys, "the replica discards its stale items to make room for a snapshot");
-        reclaim::later(stale);
-    }
+    let arriving = {
+        let mut state = group.partition.locked().await;
+        let Some(Replacement { from, index, shape, .. }) = replacement() else { return };
+        let (vote, extent) = (group.raft.server_metrics().borrow_watched().vote, state.keyspace.extent());
+        let follows_sender = vote.committed && vote.leader_id.node_id == from.pack();
+        // A sibling may need the keys of a merge or split, and a quarantine may end with the items that are here.
+        let is_needed = extent.is_in_transit() || extent.is_elsewhere() || state.panic_mark().is_some();
+        let is_stale = state.applied.is_some_and(|id| id.index < index);
+        let is_running = matches!(state.role, Role::Follower(_)) && !group.stopped.load(Ordering::SeqCst);
+        if !(follows_sender && is_stale && is_running && !is_needed) {
+            return;
+        }
+        if !state.has_discarded_items() {
+            let stale = state.discard_items(index);
+            drop(state);
+            let (partition, keys) = (group.partition.id().0, stale.total_len());
+            tracing::warn!(partition, keys, "the replica discards its stale items to make room for a snapshot");
+            reclaim::later(stale);
+        }
+        shape
+    };
+    group.partition.drop_taken_by(arriving).await;
 }
 
 /// Starts a resync if neither a snapshot nor an entry is due any more. Entries are skipped while a snapshot is about
