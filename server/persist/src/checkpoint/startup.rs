@@ -166,9 +166,17 @@ impl StartupCheckpoint {
             match &*self.found.lock() {
                 CheckpointState::Nothing => return Some(Vec::new()),
                 CheckpointState::Read(file, damaged) => {
-                    let intact = |section: &&Section| {
-                        let is_emptied = section.extent() == Some(Extent::Nothing);
-                        !damaged.contains(&if is_emptied { PartitionId(0) } else { section.partition })
+                    let first = file.section(PartitionId(0));
+                    let intact = |section: &&Section| match section.extent() {
+                        // Its keys are in the first section, unless that one is from before the merge.
+                        Some(Extent::Nothing) => {
+                            let is_unmerged = |first: &Section| {
+                                first.extent() != Some(Extent::All)
+                                    && first.position.map_epoch < section.position.map_epoch
+                            };
+                            !damaged.contains(&PartitionId(0)) && !first.is_some_and(is_unmerged)
+                        }
+                        _ => !damaged.contains(&section.partition),
                     };
                     let offered = |section: &Section| {
                         let is_all = section.raft.is_none_or(|raft| raft.is_all_usable);

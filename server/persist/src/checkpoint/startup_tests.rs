@@ -26,9 +26,13 @@ fn key(number: u32) -> Vec<u8> {
 
 /// A file with 300 keys, saved when they were spread or together.
 fn saved(directory: &Path, merged: bool) -> StartupCheckpoint {
-    let map_epoch = PartitionMapEpoch(u32::from(merged));
+    saved_at(directory, [u32::from(merged); PARTITIONS as usize])
+}
+
+/// The same, with an epoch for each partition.
+fn saved_at(directory: &Path, epochs: [u32; PARTITIONS as usize]) -> StartupCheckpoint {
     let mut writer = CheckpointWriter::create(&directory.join(FILE_NAME), [1; 20]).unwrap();
-    for partition in (0..PARTITIONS).map(PartitionId) {
+    for (partition, map_epoch) in (0..PARTITIONS).map(PartitionId).zip(epochs.map(PartitionMapEpoch)) {
         let shape = KeyspaceShape::of(map_epoch, partition.0 == 0, PARTITIONS);
         let mut keyspace = Keyspace::of_shape(SEED, shape);
         let belongs = |key: &[u8]| match shape.extent {
@@ -91,6 +95,17 @@ fn damaged_partitions_are_not_offered_and_the_file_is_kept() {
     let offered: Vec<u16> = checkpoint.positions(|_| {}).unwrap().iter().map(|(partition, _)| partition.0).collect();
     assert_eq!(offered, [0, 2]);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+}
+
+#[test]
+fn a_merged_partition_is_not_offered_if_the_file_lacks_its_keys() {
+    for (epochs, expected) in [([1, 1, 1], &[0, 1, 2][..]), ([0, 1, 0], &[0, 2]), ([1, 3, 3], &[0, 1, 2])] {
+        let dir = tempfile::tempdir().unwrap();
+        let checkpoint = Arc::new(saved_at(dir.path(), epochs));
+        assert_eq!(checkpoint.positions(|work| work()), None);
+        let offered = checkpoint.positions(|_| {}).unwrap();
+        assert_eq!(Vec::from_iter(offered.iter().map(|(partition, _)| partition.0)), expected);
+    }
 }
 
 /// A checkpoint that is briefly unreadable may be the newest in the cluster.
