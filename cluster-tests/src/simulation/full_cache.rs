@@ -193,7 +193,9 @@ async fn watch(cluster: &Cluster, healthy: &[Arc<Node>]) -> String {
             let held = budget.used_bytes() + working.incoming - budget.clients().load(Ordering::Relaxed);
             // Its limit, its share, and as much again between two passes of maintenance.
             if held > budget.limit_bytes().max(LIMIT_BYTES) / 4 * 5 {
-                return format!("node {} holds {held} bytes, with {working:?}", node.member.me.node);
+                let replicas = node.member.routes.partitions().iter();
+                let replicas = Vec::from_iter(replicas.map(|it| (it.extent(), it.map_epoch().0, it.memory_bytes())));
+                return format!("node {} holds {held} bytes, with {working:?} and {replicas:?}", node.member.me.node);
             }
         }
     }

@@ -104,15 +104,16 @@ impl Receiver {
         let vote = reader.vote()?;
         let meta = reader.snapshot_meta()?;
         let clock = reader.u64()?;
+        let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
         self.abandon();
         let deferred_ns = self.deferred_ns.take().filter(|since_ns| now_ns < since_ns + 2 * DEFERRAL_NS_MAX);
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
         let deferred_ns = deferred_ns.unwrap_or(now_ns);
-        if now_ns < deferred_ns + DEFERRAL_NS_MAX && budget.awaits_shrinking(partition, now_ns) {
+        let awaits_room = || budget.awaits_shrinking(partition, now_ns) || budget.awaits_closing(shape);
+        if now_ns < deferred_ns + DEFERRAL_NS_MAX && awaits_room() {
             self.deferred_ns = Some(deferred_ns);
             return Ok(false);
         }
-        let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
         let speculative = match reader.u64() {
             Ok(term) => {
                 let leader_id = LeaderId { term, node_id: reader.u64()? };

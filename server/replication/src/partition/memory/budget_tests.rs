@@ -8,7 +8,8 @@ use crate::partition::memory::wait::{HOPELESS_NS, MemoryWait, OVERDRAW_NS, PATIE
 use crate::partition::{Partition, Role};
 use crate::raft::inbox::Inbox;
 use larder_base::ids::{NodeNo, PartitionId};
-use larder_keyspace::HashSeed;
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_keyspace::{HashSeed, KeyspaceShape};
 
 const MIB: usize = 1 << 20;
 const FOLLOWER: NodeNo = NodeNo(2);
@@ -281,6 +282,21 @@ fn a_partition_that_has_grown_waits_for_a_stale_one_that_has_shrunk() {
     assert_eq!(waits(0), [false, false], "the other replica is current, and only compresses less");
     all[1].footprint.set(2, 28 * MIB);
     assert_eq!(waits(0), [false, false], "there is room");
+}
+
+#[test]
+fn a_snapshot_with_all_keys_waits_until_a_large_sibling_has_closed() {
+    let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
+    let table = PartitionTable::new([0, 1].map(new));
+    let budget = MemoryBudget::new(&table);
+    budget.set_limit_bytes(100 * MIB);
+    let waits = |epoch, bytes| {
+        table[1].footprint.set(1, bytes);
+        budget.awaits_closing(KeyspaceShape::of(PartitionMapEpoch(epoch), true, 2))
+    };
+    assert_eq!([waits(1, 70 * MIB), waits(1, 20 * MIB), waits(2, 70 * MIB)], [true, false, false]);
+    assert!(table[1].merge_or_split_now(None, PartitionMapEpoch(1)));
+    assert!(!waits(3, 70 * MIB));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use crate::partition::{Partition, PartitionTable};
 use larder_base::clock::Tick;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
+use larder_keyspace::{Extent, KeyspaceShape};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -235,6 +236,17 @@ impl MemoryBudget {
         let others = self.partitions.iter().filter(|other| other.id() != partition.id());
         let stale_bytes: usize = others.filter_map(surplus).sum();
         self.room().is_some_and(|room| !room.fits(growth) && growth.min(stale_bytes) > room.reserve)
+    }
+
+    /// Whether a snapshot with all keys should wait for the other partitions here to close for the merge. Only then can
+    /// their keys make room for it.
+    pub(crate) fn awaits_closing(&self, arriving: KeyspaceShape) -> bool {
+        let is_open = |other: &&Arc<Partition>| {
+            matches!(other.extent(), Extent::Own | Extent::Returned) && other.map_epoch() < arriving.map_epoch
+        };
+        let others = self.partitions.iter().filter(|other| arriving.extent == Extent::All && !other.is_first());
+        let open_bytes = others.filter(is_open).map(|other| other.footprint.data_bytes()).sum();
+        self.room().is_some_and(|room| !room.fits(open_bytes) && open_bytes > room.reserve)
     }
 
     /// This node's report to another one, if one is due. The caller must hold no partition's lock.
