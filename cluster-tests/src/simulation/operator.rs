@@ -92,8 +92,8 @@ fn fillers() -> impl Iterator<Item = String> {
     (0..2 * FILLERS_MAX).map(|number| format!("filler{number}"))
 }
 
-/// Deletes the values of [`fill_memory`].
-pub(super) async fn free_memory(cluster: &Cluster) {
+/// Deletes the values of [`fill_memory`]. Returns false if the cluster keeps refusing that.
+pub(super) async fn free_memory(cluster: &Cluster) -> bool {
     cluster.network.judge.note(|| "memory is freed".into());
     let delete = [["DEL".to_owned()].into_iter().chain(fillers()).collect()];
     for _ in 0..TRIES_MAX {
@@ -101,10 +101,11 @@ pub(super) async fn free_memory(cluster: &Cluster) {
             && let Some([Value::Integer(_)]) =
                 ask_words(cluster, &mut open, &delete, REPLY_TIMEOUT_MS).await.0.as_deref()
         {
-            return;
+            return true;
         }
         sleep(ms(500)).await;
     }
+    false
 }
 
 pub(super) async fn tolerate_loss(cluster: &Cluster) {

@@ -191,8 +191,10 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> (boo
     for client in clients {
         let _ = client.await;
     }
-    if fills_memory {
-        // A restart from an older state may have brought the values back.
+    // A restart from an older state may have brought the values back.
+    if fills_memory && !operator::free_memory(cluster).await {
+        // Partitions may be down until then.
+        cluster.remove_the_lost().await;
         operator::free_memory(cluster).await;
     }
     (formed, struck)

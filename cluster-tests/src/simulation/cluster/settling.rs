@@ -21,7 +21,7 @@ const RESOLVE_MS_MAX: u64 = 40_000;
 impl Cluster {
     /// Removes nodes that will not come back, as an operator does: if partitions have lost their majority with them, or
     /// if no new node has taken their address. Only an operator can know that they are lost.
-    async fn remove_the_lost(&self) {
+    pub async fn remove_the_lost(&self) {
         let state = self.metadata.latest_state();
         // A node may still be joining, or be restarting after a fatal command.
         let names = BTreeSet::from_iter(self.machines.lock().iter().filter(|it| !it.gone).map(|it| it.identity.name));
