@@ -98,7 +98,8 @@ fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
     let (replica, _) = wait_until("each master has a replica", LIMIT, || {
         let all = servers(&cluster, 0);
         let replica = all.iter().find(|(_, server)| server.1 == Some(home)).map(|(address, _)| *address);
-        replica.filter(|_| all.values().filter(|server| server.1.is_some()).count() == 3).ok_or(format!("{all:?}"))
+        let is_complete = all.values().filter(|server| server.1.is_some()).count() == 3;
+        replica.filter(|_| is_complete && (1..3).all(|node| servers(&cluster, node) == all)).ok_or(format!("{all:?}"))
     });
     let (before, key) = (servers(&cluster, 0), connect(home).call("RANDOMKEY").text());
     let (read, write) = (format!("GET {key}"), format!("SET {key} v"));
@@ -127,7 +128,8 @@ fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
         assert_eq!(reader.say(&write), "OK");
         assert_eq!(servers(&cluster, 0)[&home], ("slave,fail".into(), Some(replica), String::new()));
         cluster[1].start_again();
-        until("all is as before", || servers(&cluster, 0) == before);
+        // The master redirects until it has learned of its slots itself, which may be after the others.
+        until("all is as before on every node", || (0..3).all(|node| servers(&cluster, node) == before));
     }
 }
 
