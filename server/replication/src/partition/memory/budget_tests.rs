@@ -100,6 +100,20 @@ fn replicas_may_differ_in_size() {
 }
 
 #[test]
+fn the_backlog_of_compression_counts_only_while_the_follower_works_on_it() {
+    for (is_compressing, later) in [(true, 40), (false, 5)] {
+        let leader = Leader::new(0, 60);
+        leader.budget.note_report(FOLLOWER, MemoryReport { is_compressing, ..report(1, 95) }, 0);
+        assert_eq!([0, HOUR_NS].map(|now_ns| leader.free_at_follower(now_ns)), [5, later], "it is absent");
+        leader.apply(1000, 60);
+        leader.budget.note_report(FOLLOWER, report(500, 95), 0);
+        assert_eq!(leader.free_at_follower(0), later, "it is too far behind to compare");
+        leader.budget.note_report(FOLLOWER, MemoryReport { is_compressing, ..report(0, 0) }, 0);
+        assert_eq!(leader.free_at_follower(0), later, "it has discarded its items");
+    }
+}
+
+#[test]
 fn leaders_divide_the_room_of_an_absent_follower() {
     let with_another = |index, data| {
         let mut report = report(index, data);

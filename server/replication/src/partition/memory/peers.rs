@@ -2,7 +2,8 @@
 //!
 //! A peer's limit is remembered, also while it is absent. Its data is measured here, wherever this node has a replica
 //! of the same partition: so evictions and writes count at once, however far the peer lags. Replicas differ in size,
-//! since each node compresses and indexes by itself. That *bias* is taken from sizes at the same log index.
+//! since each node compresses and indexes by itself. That *bias* is taken from sizes at the same log index. What a
+//! peer has yet to compress counts only while it reports that it is compressing, so that writers wait for it.
 //!
 //! Its other partitions count as reported, plus the least growth that it has missed in any partition here. Otherwise
 //! each leader would use all the room of an absent node for its own partitions.
@@ -56,24 +57,35 @@ struct PeerSize {
     bias: Option<isize>,
     /// The size of the replica on this node when the peer fell behind, or was first heard of.
     baseline: Option<usize>,
+    /// Whether the bias was measured while the peer was compressing.
+    is_provisional: bool,
 }
 
 impl PeerSize {
-    fn new(theirs: &ReportedReplica, own: Option<&Footprint>, before: Option<Self>) -> Option<Self> {
+    fn new(
+        theirs: &ReportedReplica,
+        is_compressing: bool,
+        own: Option<&Footprint>,
+        before: Option<Self>,
+    ) -> Option<Self> {
         let ReportedReplica { partition, index, bytes, .. } = *theirs;
         if index == NO_ITEMS {
-            return before;
+            return before.map(Self::compressed);
         }
         let beyond = |own_bytes: usize| bytes as isize - own_bytes as isize;
-        let measured = own.filter(|own| own.has_items()).map(|own| {
-            let is_ahead = own.settled_index().is_some_and(|own| own < index);
-            let earlier = before.filter(|_| !is_ahead).and_then(|it| it.bias.zip(it.baseline));
-            let known = own.data_bytes_at(index).map(|bytes| (beyond(bytes), bytes)).or(earlier);
-            // In doubt the smaller size counts: too large a one would evict keys for nothing.
-            known.unwrap_or((beyond(own.data_bytes()).min(0), own.data_bytes()))
-        });
-        let (bias, baseline) = measured.unzip();
-        Some(Self { partition, bytes, bias, baseline })
+        let unmeasured = Self { partition, bytes, bias: None, baseline: None, is_provisional: is_compressing };
+        let Some(own) = own.filter(|own| own.has_items()) else { return Some(unmeasured) };
+        let measured = |bias, baseline| Self { bias: Some(bias), baseline: Some(baseline), ..unmeasured };
+        let is_ahead = own.settled_index().is_some_and(|own| own < index);
+        let earlier = before.filter(|it| !is_ahead && it.bias.is_some()).map(|it| Self { bytes, ..it });
+        let known = own.data_bytes_at(index).map(|bytes| measured(beyond(bytes), bytes)).or(earlier);
+        // In doubt the smaller size counts: too large a one would evict keys for nothing.
+        Some(known.unwrap_or(measured(beyond(own.data_bytes()).min(0), own.data_bytes())))
+    }
+
+    /// Without the backlog of the peer's compression.
+    fn compressed(self) -> Self {
+        Self { bias: self.bias.map(|bias| if self.is_provisional { bias.min(0) } else { bias }), ..self }
     }
 
     /// The growth that the replica has yet to apply, if that can be measured here.
@@ -114,8 +126,10 @@ impl Peer {
     }
 
     /// The size of its data once it has caught up.
-    fn data_bytes(&self, partitions: &PartitionTable) -> isize {
-        let sizes = || self.sizes.iter().map(|size| (size, footprint_of(partitions, size.partition)));
+    fn data_bytes(&self, partitions: &PartitionTable, now_ns: u64) -> isize {
+        let is_compressing = self.is_compressing(now_ns);
+        let counted = |size: &PeerSize| if is_compressing { *size } else { size.compressed() };
+        let sizes = || self.sizes.iter().map(|size| (counted(size), footprint_of(partitions, size.partition)));
         let missed = match self.sizes.iter().filter(|size| size.bias.is_none()).count() as isize {
             0 => 0,
             unseen => unseen * sizes().filter_map(|(size, own)| size.missed_bytes(own)).min().unwrap_or(0),
@@ -130,7 +144,8 @@ impl Peer {
         let is_forgotten = planted(Bug::AbsentLimitIsForgotten) && self.fresh(now_ns).is_none();
         let limit = data_limit.filter(|_| !is_forgotten).and_then(|bytes| isize::try_from(bytes).ok());
         let demand = budget.demand_bytes().max(self.demand_bytes(now_ns));
-        Room { free: limit.unwrap_or(isize::MAX) - self.data_bytes(&budget.partitions), reserve, demand, surplus }
+        let free = limit.unwrap_or(isize::MAX) - self.data_bytes(&budget.partitions, now_ns);
+        Room { free, reserve, demand, surplus }
     }
 
     pub(super) fn demand_bytes(&self, now_ns: u64) -> usize {
@@ -157,7 +172,7 @@ impl MemoryBudget {
         let before = self.peer(node);
         let size = |theirs: &ReportedReplica| {
             let known = before.as_ref().and_then(|peer| peer.size_of(theirs.partition));
-            PeerSize::new(theirs, footprint_of(&self.partitions, theirs.partition), known)
+            PeerSize::new(theirs, report.is_compressing, footprint_of(&self.partitions, theirs.partition), known)
         };
         let sizes = report.replicas.iter().filter_map(size).collect();
         let search = before.map_or_else(Arc::default, |peer| Arc::clone(&peer.search));
@@ -206,8 +221,8 @@ impl MemoryBudget {
     pub fn has_room_everywhere(&self, bytes: usize, now_ns: u64) -> bool {
         let growth = bytes as f64 / self.account().data.max(1) as f64;
         let fits_peer = |peer: &Arc<Peer>| {
-            let room = peer.room(self, now_ns);
-            room.fits(room.reserve.saturating_add((peer.data_bytes(&self.partitions) as f64 * growth) as usize))
+            let (room, data_bytes) = (peer.room(self, now_ns), peer.data_bytes(&self.partitions, now_ns));
+            room.fits(room.reserve.saturating_add((data_bytes as f64 * growth) as usize))
         };
         self.room().is_none_or(|room| room.fits(room.reserve + bytes))
             && self.all_limited_followers().iter().all(fits_peer)
