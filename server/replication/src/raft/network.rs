@@ -492,6 +492,9 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             if range.prev != range.last {
                 self.is_spare.store(is_spare, Ordering::Relaxed);
             }
+            if acked > 0 && !self.batched && group.holds_up_purge(acked) {
+                return Err(unreachable("the replica has fallen too far behind, and gets a snapshot").into());
+            }
             // The answer to a heartbeat commits nothing.
             if acked > 0 && !self.batched && !group.until_holders_have(leader, acked).await {
                 return Err(unreachable("the leadership has ended").into());

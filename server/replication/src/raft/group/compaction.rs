@@ -27,6 +27,8 @@ pub(super) struct Retention {
     released: u64,
     /// The index up to which the last pass has asked openraft to purge.
     purge_requested: u64,
+    /// The index up to which a purge is overdue while the log exceeds its allowance.
+    purge_forced: u64,
     /// The current term, and what was released when it began. A leader retains the rest for the voters whose logs it
     /// does not know.
     term_start: (u64, u64),
@@ -87,8 +89,17 @@ impl<RT: AsyncRuntime> Group<RT> {
         // openraft puts a purge off while those entries are being sent to a follower, which includes its backoff.
         let is_overdue = purged < std::mem::replace(&mut self.retention.lock().purge_requested, wanted);
         if is_overdue && self.leads() {
+            if self.log.bytes().saturating_sub(bytes_max) > self.host.budget.catch_up_bytes_max(&self.partition) {
+                self.retention.lock().purge_forced = wanted;
+            }
             let _ = self.raft.trigger().reset_backoff([]).await;
         }
+    }
+
+    /// Whether the stream to a follower that has this entry must end. openraft purges nothing while one follower
+    /// trails the purge, so a follower that is steadily too slow would let the log grow without bound.
+    pub(in crate::raft) fn holds_up_purge(&self, acknowledged: u64) -> bool {
+        acknowledged < self.retention.lock().purge_forced
     }
 
     fn needs(&self, retention: &mut Retention, reader_index: Option<u64>) -> Needs {
@@ -269,5 +280,36 @@ mod tests {
         }
         leader.stop().await;
         futures::future::join_all(others.iter().map(|other| other.stop())).await;
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_stays_behind_does_not_pin_the_log() {
+        let wire = Arc::new(Wire::default());
+        let leader = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
+        until(|| leader.leads().then_some(())).await;
+        let others = [2, 3].map(|node| start(&wire, replica(node, 1), partition(Role::Absent), Start::Empty));
+        let others = futures::future::join_all(others).await;
+        change_voters(&leader, &BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)))).await;
+        let (laggard, limit) = (others[1].replica().node, 8 << 20);
+        leader.host.budget.set_limit_bytes(limit);
+        leader.host.avoided.set(BTreeSet::from([laggard]), BTreeSet::new());
+        *wire.narrow.lock() = Some(laggard);
+        let value = "v".repeat(100_000);
+        let mut positions = BTreeSet::new();
+        for number in 0.. {
+            apply(&leader, &["set", &format!("key{}", number % 3), &value]).await;
+            leader.run_housekeeping().await;
+            if leader.is_compacted_past(laggard) {
+                break;
+            }
+            if leader.log.bytes() > 3 * limit {
+                positions.extend(leader.progress().iter().filter(|it| it.replica.node == laggard).map(|it| it.matched));
+            }
+            assert!(positions.len() < 4, "it still gets entries, from a log of {} bytes", leader.log.bytes());
+            assert!(number < 20_000, "the replica was not slow");
+        }
+        *wire.narrow.lock() = None;
+        until(|| (others[1].partition().last_applied() == leader.partition.last_applied()).then_some(())).await;
+        futures::future::join_all([&leader].into_iter().chain(&others).map(|group| group.stop())).await;
     }
 }
