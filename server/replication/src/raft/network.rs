@@ -491,9 +491,9 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             let is_spare = group.record_answer(leader, self.address.to, acked);
             if range.prev != range.last {
                 self.is_spare.store(is_spare, Ordering::Relaxed);
-            }
-            if acked > 0 && !self.batched && group.holds_up_purge(acked) {
-                return Err(unreachable("the replica has fallen too far behind, and gets a snapshot").into());
+                if acked > 0 && group.holds_up_purge(acked) {
+                    return Err(unreachable("the replica has fallen too far behind, and gets a snapshot").into());
+                }
             }
             // The answer to a heartbeat commits nothing.
             if acked > 0 && !self.batched && !group.until_holders_have(leader, acked).await {

@@ -8,7 +8,7 @@ use super::*;
 use crate::partition::entry::Membership;
 use crate::partition::maintenance::Maintenance;
 use crate::partition::testing::{encode, partition};
-use crate::partition::{ANY_TERM, MemoryBudget, Partition, Role, SubBatch, SubBatchOutcome};
+use crate::partition::{ANY_TERM, MemoryBudget, Partition, PartitionTable, Role, SubBatch, SubBatchOutcome};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock;
@@ -91,8 +91,8 @@ pub(super) fn replica(node: u32, incarnation: u32) -> ReplicaId {
     ReplicaId { node: NodeNo(node), incarnation: Incarnation(incarnation) }
 }
 
-fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
-    let budget = Arc::new(MemoryBudget::default());
+fn host(wire: &Arc<Wire>, partition: &Arc<Partition>) -> Arc<GroupHost> {
+    let budget = MemoryBudget::new(&PartitionTable::new(std::slice::from_ref(partition)));
     // A limit so high that nothing is evicted. Without one, followers would not be notified of reads.
     budget.set_limit_bytes(1 << 40);
     Arc::new(GroupHost {
@@ -112,7 +112,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
 }
 
 pub(super) async fn start(wire: &Arc<Wire>, me: ReplicaId, partition: Arc<Partition>, how: Start) -> Arc<TokioGroup> {
-    let group = Group::start(host(wire), partition, 1, me, how).await.expect("a replica starts");
+    let group = Group::start(host(wire, &partition), partition, 1, me, how).await.expect("a replica starts");
     wire.groups.lock().insert(me.node, Arc::clone(&group));
     let sampled = Arc::clone(&group);
     tokio::spawn(async move {
@@ -222,9 +222,10 @@ async fn a_replica_that_has_discarded_its_items_resyncs_when_entries_come() {
 #[tokio::test]
 async fn a_new_leader_is_announced_at_once() {
     let wire = Arc::new(Wire::default());
-    let host = host(&wire);
+    let partition = partition(Role::Solo);
+    let host = host(&wire, &partition);
     let group: Arc<TokioGroup> =
-        Group::start(Arc::clone(&host), partition(Role::Solo), 1, replica(1, 1), Start::Alone).await.unwrap();
+        Group::start(Arc::clone(&host), partition, 1, replica(1, 1), Start::Alone).await.unwrap();
     until(|| (group.partition().lock().role == Role::Leader).then_some(())).await;
     tokio::time::timeout(Duration::from_secs(60), host.roles_changed.notified())
         .await
@@ -473,7 +474,7 @@ pub(super) async fn apply(group: &TokioGroup, command: &[&str]) {
 /// Runs maintenance for a replica's partition until dropped.
 fn maintenance(partition: &Arc<Partition>) -> Arc<Maintenance> {
     let partitions: Arc<[Arc<Partition>]> = Arc::new([Arc::clone(partition)]);
-    let partitions = crate::partition::PartitionTable::new(&partitions[..]);
+    let partitions = PartitionTable::new(&partitions[..]);
     let (budget, stats) = (MemoryBudget::new(&partitions), Arc::new(Stats::new(table::named().len())));
     let maintenance = Maintenance::new(partitions, budget, stats);
     tokio::spawn(Arc::clone(&maintenance).run());

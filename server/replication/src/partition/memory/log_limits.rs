@@ -49,6 +49,16 @@ impl MemoryBudget {
         self.left_for(WorkingKind::AbsentLogs, partition.footprint.absent_bytes.load(Relaxed)).unwrap_or(worthwhile)
     }
 
+    /// Whether more is retained than a partition's log, or all logs together, may hold. That includes the entries
+    /// that no group claims any more, but that are not purged yet.
+    pub(crate) fn are_logs_excessive(&self, partition: &Partition) -> bool {
+        let retained = |partition: &Partition| partition.footprint.log_parts().1;
+        match self.working_memory().allowance(WorkingKind::CatchUpLogs) {
+            Some(allowance) => self.partitions.iter().map(|it| retained(it)).sum::<usize>() > allowance,
+            None => retained(partition) > self.catch_up_bytes_max(partition),
+        }
+    }
+
     /// What the other partitions leave of an allowance to one that holds `own_bytes` of it.
     fn left_for(&self, kind: WorkingKind, own_bytes: usize) -> Option<usize> {
         let working = self.working_memory();
@@ -84,6 +94,10 @@ mod tests {
         other.footprint.log_bytes.store(50 << 20, Relaxed);
         other.footprint.absent_bytes.store(50 << 20, Relaxed);
         assert_eq!([mib(&one), mib(&other)], [[100, 25], [100, 75]]);
+        for (unclaimed_mib, is_excessive) in [(40, false), (60, true)] {
+            one.footprint.log_bytes.store(unclaimed_mib << 20, Relaxed);
+            assert_eq!(budget.are_logs_excessive(&one), is_excessive);
+        }
     }
 
     #[test]

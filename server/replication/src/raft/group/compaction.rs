@@ -27,7 +27,7 @@ pub(super) struct Retention {
     released: u64,
     /// The index up to which the last pass has asked openraft to purge.
     purge_requested: u64,
-    /// The index up to which a purge is overdue while the log exceeds its allowance.
+    /// The index up to which a purge is overdue while the logs exceed their allowance.
     purge_forced: u64,
     /// The current term, and what was released when it began. A leader retains the rest for the voters whose logs it
     /// does not know.
@@ -41,7 +41,7 @@ pub(super) struct Retention {
 /// The indexes after which other replicas need the log.
 struct Needs {
     receiver: Option<u64>,
-    followers: Option<u64>,
+    followers: Vec<u64>,
     absent: Option<u64>,
     /// Whether the receiver is on a slow node, for which writers are not throttled.
     is_receiver_slow: bool,
@@ -89,7 +89,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         // openraft puts a purge off while those entries are being sent to a follower, which includes its backoff.
         let is_overdue = purged < std::mem::replace(&mut self.retention.lock().purge_requested, wanted);
         if is_overdue && self.leads() {
-            if self.log.bytes().saturating_sub(bytes_max) > self.host.budget.catch_up_bytes_max(&self.partition) {
+            if self.host.budget.are_logs_excessive(&self.partition) {
                 self.retention.lock().purge_forced = wanted;
             }
             let _ = self.raft.trigger().reset_backoff([]).await;
@@ -133,7 +133,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let is_kept = |index: &u64| *index >= retention.released;
         Needs {
             receiver: retention.last_reader.map(|(index, _)| index).filter(is_kept),
-            followers: followers.into_iter().filter(is_kept).min(),
+            followers: followers.into_iter().filter(is_kept).collect(),
             absent: absent.into_iter().filter(is_kept).min(),
             is_receiver_slow,
         }
@@ -144,16 +144,19 @@ impl<RT: AsyncRuntime> Group<RT> {
         let (budget, footprint, now_ns) = (&self.host.budget, &self.partition.footprint, (self.host.env.boot_ns)());
         let claim = |index: Option<u64>| index.map_or(0, |index| self.log.excess_after(index, bytes_max));
         let allowance = budget.catch_up_bytes_max(&self.partition);
-        let mut catching_up = needs.receiver.into_iter().chain(needs.followers).min();
+        let indexes = || needs.receiver.iter().chain(&needs.followers).copied();
+        let mut catching_up = indexes().min();
         let mut bytes = claim(catching_up);
         retention.excess_since_ns = (bytes > allowance).then(|| retention.excess_since_ns.unwrap_or(now_ns));
         let is_over = |since_ns: &mut u64| now_ns - *since_ns > EXCESS_GRACE_NS || needs.is_receiver_slow;
         if retention.excess_since_ns.take_if(is_over).is_some() {
-            (catching_up, bytes) = (None, 0);
+            catching_up = indexes().filter(|index| claim(Some(*index)) <= allowance).min();
+            bytes = claim(catching_up);
         }
         footprint.catch_up_bytes.store(bytes, Relaxed);
         // The sender of a snapshot throttles writers by itself.
-        let lags = budget.limit_bytes() != 0 && bytes > allowance / 2 && claim(needs.followers) > allowance / 2;
+        let slowest = needs.followers.iter().copied().min();
+        let lags = budget.limit_bytes() != 0 && bytes > allowance / 2 && claim(slowest) > allowance / 2;
         let rate = (lags || bytes > allowance).then(|| (2 * allowance.saturating_sub(bytes)).max(LAGGARD_RATE_MIN));
         self.host.throttle.limit_for_laggard(self.partition.id(), rate);
 
@@ -186,21 +189,26 @@ mod tests {
     use crate::partition::Role;
     use crate::partition::entry::{LeaderId, LogId};
     use crate::partition::testing::partition;
-    use crate::raft::tests::{Wire, apply, change_voters, replica, start, until};
+    use crate::raft::tests::{TokioGroup, Wire, apply, change_voters, replica, start, until};
     use crate::raft::{RejoinQuery, Start};
     use larder_base::map_epoch::PartitionMapEpoch;
     use larder_keyspace::KeyspaceShape;
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
+    async fn three_voters(wire: &Arc<Wire>) -> (Arc<TokioGroup>, Vec<Arc<TokioGroup>>) {
+        let leader = start(wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
+        until(|| leader.leads().then_some(())).await;
+        let others = [2, 3].map(|node| start(wire, replica(node, 1), partition(Role::Absent), Start::Empty));
+        let others = futures::future::join_all(others).await;
+        change_voters(&leader, &BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)))).await;
+        (leader, others)
+    }
+
     #[tokio::test]
     async fn the_log_is_kept_for_a_node_that_restarts_while_that_is_worth_it() {
         let wire = Arc::new(Wire::default());
-        let leader = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
-        until(|| leader.leads().then_some(())).await;
-        let others = [2, 3].map(|node| start(&wire, replica(node, 1), partition(Role::Absent), Start::Empty));
-        let others = futures::future::join_all(others).await;
-        change_voters(&leader, &BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)))).await;
+        let (leader, others) = three_voters(&wire).await;
         let value = "v".repeat(100_000);
         let write = async |count| {
             for number in 0..count {
@@ -246,11 +254,7 @@ mod tests {
     #[tokio::test]
     async fn a_replica_that_lags_finds_the_log() {
         let wire = Arc::new(Wire::default());
-        let leader = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
-        until(|| leader.leads().then_some(())).await;
-        let others = [2, 3].map(|node| start(&wire, replica(node, 1), partition(Role::Absent), Start::Empty));
-        let others = futures::future::join_all(others).await;
-        change_voters(&leader, &BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)))).await;
+        let (leader, others) = three_voters(&wire).await;
         let laggard = others[1].replica();
         *wire.narrow.lock() = Some(laggard.node);
         let value = "v".repeat(100_000);
@@ -285,11 +289,7 @@ mod tests {
     #[tokio::test]
     async fn a_replica_that_stays_behind_does_not_pin_the_log() {
         let wire = Arc::new(Wire::default());
-        let leader = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
-        until(|| leader.leads().then_some(())).await;
-        let others = [2, 3].map(|node| start(&wire, replica(node, 1), partition(Role::Absent), Start::Empty));
-        let others = futures::future::join_all(others).await;
-        change_voters(&leader, &BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)))).await;
+        let (leader, others) = three_voters(&wire).await;
         let (laggard, limit) = (others[1].replica().node, 8 << 20);
         leader.host.budget.set_limit_bytes(limit);
         leader.host.avoided.set(BTreeSet::from([laggard]), BTreeSet::new());
@@ -310,6 +310,22 @@ mod tests {
         }
         *wire.narrow.lock() = None;
         until(|| (others[1].partition().last_applied() == leader.partition.last_applied()).then_some(())).await;
+        futures::future::join_all([&leader].into_iter().chain(&others).map(|group| group.stop())).await;
+    }
+
+    #[tokio::test]
+    async fn a_follower_is_not_given_up_along_with_a_slow_receiver() {
+        let wire = Arc::new(Wire::default());
+        let (leader, others) = three_voters(&wire).await;
+        let (value, bytes_max) = ("v".repeat(100_000), 512 << 10);
+        for _ in 0..300 {
+            apply(&leader, &["set", "key", &value]).await;
+        }
+        leader.host.budget.set_limit_bytes(4 << 20);
+        let last = leader.partition.last_applied().unwrap().index;
+        let followers = vec![last - 6, last - 290];
+        let needs = Needs { receiver: Some(last - 299), followers, absent: None, is_receiver_slow: true };
+        assert_eq!(leader.retain(&mut Retention::default(), &needs, bytes_max), last - 6);
         futures::future::join_all([&leader].into_iter().chain(&others).map(|group| group.stop())).await;
     }
 }
