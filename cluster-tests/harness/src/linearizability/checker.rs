@@ -62,7 +62,7 @@ pub(super) struct Search<'a, M: Model> {
 }
 
 /// The operation that comes next in the order.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Pick {
     Certain(usize),
     Unknown(usize),
@@ -103,8 +103,8 @@ impl<'a, M: Model> Search<'a, M> {
         let mut stack: Vec<Frame<M::State>> = Vec::new();
         let mut best: Option<(Vec<Pick>, M::State)> = None;
         let mut state = self.model.initial();
-        let mut inputs = self.certain.iter().chain(&self.unknown).map(|operation| &operation.input);
-        let only_appends = inputs.all(|input| self.model.appends(input) || self.model.is_pure(input, None));
+        let inputs = self.certain.iter().chain(&self.unknown).map(|operation| &operation.input);
+        let growth = self.model.growth(&Vec::from_iter(inputs.filter(|input| !self.model.is_pure(input, None))));
         loop {
             let order_start = self.order.len();
             self.take_pure(&state);
@@ -119,8 +119,9 @@ impl<'a, M: Model> Search<'a, M> {
                 return Answer::GaveUp;
             }
             let mut choices = self.choices(&state);
-            if only_appends && let Some(later) = self.next_read() {
-                choices.retain(|(_, next)| self.model.is_prefix(next, &later));
+            if let Some(reaches) = growth {
+                let ahead = self.states_ahead();
+                choices.retain(|(pick, next)| ahead.iter().all(|(other, later)| other == pick || reaches(next, later)));
             }
             choices.retain(|(pick, next)| self.is_new(*pick, next, &mut reached));
             stack.push(Frame { order_start, choices });
@@ -147,13 +148,15 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The state that the first unordered read saw.
-    fn next_read(&self) -> Option<M::State> {
-        let unordered = (self.certain_done.first_clear..self.certain.len()).filter(|at| !self.certain_done.get(*at));
-        unordered.map(|at| self.certain[at]).find_map(|operation| match &operation.outcome {
-            Outcome::Ok(output) => self.model.seen(&operation.input, output),
+    /// The states in which unordered operations were executed, as far as their replies reveal them: those of the
+    /// operations that may come next, and the earliest of all.
+    fn states_ahead(&self) -> Vec<(Pick, M::State)> {
+        let before = |index: usize| match &self.certain[index].outcome {
+            Outcome::Ok(output) => Some((Pick::Certain(index), self.model.before(&self.certain[index].input, output)?)),
             Outcome::Unknown | Outcome::Failed => None,
-        })
+        };
+        let unordered = (self.certain_done.first_clear..self.certain.len()).filter(|at| !self.certain_done.get(*at));
+        self.minimal().0.into_iter().filter_map(before).chain(unordered.filter_map(before).take(1)).collect()
     }
 
     /// Records the configuration after `pick`, unless it was reached before, with the same or a subset of its unknown

@@ -37,17 +37,20 @@ pub trait Model {
         None
     }
 
-    /// Whether `input` only appends to the state. In a history of appends and reads, the search drops every state that
-    /// is no [prefix](Model::is_prefix) of what a later read saw.
-    fn appends(&self, _input: &Self::Input) -> bool {
-        false
+    /// The state in which `input` was executed, if its reply `output` reveals it.
+    fn before(&self, input: &Self::Input, output: &Self::Output) -> Option<Self::State> {
+        self.seen(input, output)
     }
 
-    /// Whether appends can lead from `state` to `later`.
-    fn is_prefix(&self, _state: &Self::State, _later: &Self::State) -> bool {
-        true
+    /// The order in which the state grows, if `writes` never shrink it. The search then drops every state that has
+    /// outgrown the one [before](Model::before) a remaining operation.
+    fn growth(&self, _writes: &[&Self::Input]) -> Option<Reaches<Self::State>> {
+        None
     }
 }
+
+/// Whether the first state can grow into the second.
+pub type Reaches<S> = fn(&S, &S) -> bool;
 
 /// A string key of Redis.
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,6 +88,11 @@ pub enum StringOutput {
     NotInteger,
 }
 
+/// The integer that a string key holds; a missing key counts as 0.
+fn number_in(state: &Option<Bytes>) -> Option<i64> {
+    state.as_ref().map_or(Some(0), |value| std::str::from_utf8(value).ok()?.parse().ok())
+}
+
 impl Model for StringKey {
     type State = Option<Bytes>;
     type Input = StringInput;
@@ -106,16 +114,10 @@ impl Model for StringKey {
                 let length = value.len() as i64;
                 (Some(value.into()), StringOutput::Integer(length))
             }
-            StringInput::Increment(by) => {
-                let number = match state {
-                    None => Some(0),
-                    Some(value) => std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok()),
-                };
-                match number.and_then(|number| number.checked_add(*by)) {
-                    Some(sum) => (Some(sum.to_string().into()), StringOutput::Integer(sum)),
-                    None => (state.clone(), StringOutput::NotInteger),
-                }
-            }
+            StringInput::Increment(by) => match number_in(state).and_then(|number| number.checked_add(*by)) {
+                Some(sum) => (Some(sum.to_string().into()), StringOutput::Integer(sum)),
+                None => (state.clone(), StringOutput::NotInteger),
+            },
         }
     }
 
@@ -129,12 +131,25 @@ impl Model for StringKey {
         )
     }
 
-    fn appends(&self, input: &StringInput) -> bool {
-        matches!(input, StringInput::Append(_))
+    fn before(&self, input: &StringInput, output: &StringOutput) -> Option<Self::State> {
+        match (input, output) {
+            (StringInput::Increment(by), StringOutput::Integer(sum)) => {
+                Some(Some(sum.checked_sub(*by)?.to_string().into()))
+            }
+            _ => self.seen(input, output),
+        }
     }
 
-    fn is_prefix(&self, state: &Self::State, later: &Self::State) -> bool {
-        state.as_ref().is_none_or(|value| later.as_ref().is_some_and(|later| later.starts_with(value)))
+    fn growth(&self, writes: &[&StringInput]) -> Option<Reaches<Self::State>> {
+        if writes.iter().all(|input| matches!(input, StringInput::Append(_))) {
+            Some(|state, later| {
+                state.as_ref().is_none_or(|value| later.as_ref().is_some_and(|later| later.starts_with(value)))
+            })
+        } else if writes.iter().all(|input| matches!(input, StringInput::Increment(0..))) {
+            Some(|state, later| number_in(state) <= number_in(later))
+        } else {
+            None
+        }
     }
 
     fn blind(&self, input: &StringInput) -> Option<Self::State> {

@@ -23,6 +23,7 @@ fn operation(line: &str) -> StringOperation {
         ["del"] => StringInput::Delete,
         ["append", tail] => StringInput::Append(bytes(tail)),
         ["incr"] => StringInput::Increment(1),
+        ["incrby", by] => StringInput::Increment(by.parse().expect("a number")),
         _ => panic!("unknown command in {line:?}"),
     };
     let outcome = match (answer.trim(), &input) {

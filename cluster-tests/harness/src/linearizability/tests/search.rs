@@ -1,6 +1,7 @@
 //! The search is compared with one that tries every order, and run on histories that were generated from a real order.
 
-use super::fixtures::StringOperation;
+use super::fixtures::{StringOperation, history};
+use crate::linearizability::checker::{Answer, Search};
 use crate::linearizability::{Model, Operation, Outcome, StringInput, StringKey, StringOutput, Verdict, check};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -63,6 +64,18 @@ fn any_operation() -> impl Strategy<Value = StringOperation> {
     )
 }
 
+/// A read or an increment of a small counter.
+fn counter_operation() -> impl Strategy<Value = StringOperation> {
+    (any_operation(), 0i64..4, 0i64..5).prop_map(|(operation, by, number)| {
+        let (input, output) = match by {
+            3 => (StringInput::Get, StringOutput::Value((number > 0).then(|| (number - 1).to_string().into()))),
+            _ => (StringInput::Increment(by), StringOutput::Integer(number)),
+        };
+        let outcome = if operation.client == 0 { Outcome::Unknown } else { Outcome::Ok(output) };
+        Operation { input, outcome, ..operation }
+    })
+}
+
 /// Upper bound of operations whose outcome is unknown. At worst the search is exponential in their number; a crash
 /// leaves few on one key.
 const UNKNOWN_MAX: usize = 8;
@@ -108,6 +121,12 @@ proptest! {
     }
 
     #[test]
+    fn agrees_with_trying_every_order_of_a_counter(operations in prop::collection::vec(counter_operation(), 0..6)) {
+        let expected = brute_force(&None, &mut operations.clone());
+        prop_assert_eq!(check(&StringKey, &operations).is_linearizable(), expected);
+    }
+
+    #[test]
     fn counterexamples_prove_the_whole_wrong(operations in prop::collection::vec(any_operation(), 2..7)) {
         if let Verdict::Violation(counterexample) = check(&StringKey, &operations) {
             let mut rest = counterexample.operations;
@@ -142,4 +161,18 @@ proptest! {
         operations[read].outcome = Outcome::Ok(StringOutput::Value(Some(Bytes::from_static(b"nobody's"))));
         prop_assert!(matches!(check(&StringKey, &operations), Verdict::Violation(_)));
     }
+}
+
+#[test]
+fn a_counter_is_decided_after_an_outage_has_left_many_increments_unknown() {
+    let unknown: String = (30..75).map(|by| format!("a 1-2 incrby {by} -> ?;")).collect();
+    let search = |sum: i64| {
+        let operations = history(&format!("{unknown} b 3-4 incrby 5 -> {sum}; b 5-6 get -> {sum}"));
+        match Search::new(&StringKey, operations.iter()).run(10_000) {
+            Answer::Order => Some(true),
+            Answer::NoOrder(_) => Some(false),
+            Answer::GaveUp => None,
+        }
+    };
+    assert_eq!([112, 34].map(search), [Some(true), Some(false)]);
 }
