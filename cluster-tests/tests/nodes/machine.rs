@@ -154,6 +154,42 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
 }
 
 #[test]
+fn a_sole_replica_refuses_writes_on_a_full_disk() {
+    let disk = match SmallDisk::mount(32 * 1024 * 1024) {
+        Ok(disk) => disk,
+        Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
+    };
+    let places = vec![NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() }, NodeSite::default()];
+    let cluster = Cluster::start_at(places, &["--persist", "log", "--keys", "spread", "--replicas", "1"]);
+    let mut clients = [0, 1].map(|node| cluster[node].connect().unwrap());
+    for key in 0..40 {
+        assert_eq!(clients[0].say(&format!("SET {{{key}}} {key}")), "OK");
+        assert_eq!(clients[0].say(&format!("RPUSH {{{key}}}list a")), "1");
+    }
+    disk.fill();
+    let value = "v".repeat(10_000);
+    let mut keys = (0..40).cycle().take(5_000);
+    let key = keys.find(|key| clients[1].say(&format!("SET {{{key}}}long {value}")) != "OK").expect("the disk is full");
+    let all: String = (0..40).map(|key| format!(" {{{key}}} new")).collect();
+    for client in &mut clients {
+        for write in [format!("SET {{{key}}} new"), format!("BLPOP {{{key}}}list 0"), format!("MSET{all}")] {
+            let refusal = client.say(&write);
+            assert!(refusal.starts_with("MISCONF"), "{write}: {refusal}");
+        }
+        (0..40).for_each(|key| assert_eq!(client.say(&format!("GET {{{key}}}")), key.to_string()));
+        wait_until("the other node's partitions take writes", LIMIT, || {
+            let is_written = |key: &u32| client.say(&format!("SET {{{key}}}short a")) == "OK";
+            (0..40).find(is_written).ok_or_else(|| "all are refused".to_owned())
+        });
+    }
+    disk.free();
+    wait_until("writes are let in again", LIMIT, || match clients[1].say(&format!("MSET{all}")) {
+        answer if answer == "OK" => Ok(()),
+        refusal => Err(refusal),
+    });
+}
+
+#[test]
 fn a_clock_that_is_set_forward_makes_no_client_idle() {
     const HOUR: i64 = 3600;
     let directory = tempfile::tempdir().unwrap();

@@ -18,6 +18,11 @@ pub trait LocalWork {
 
     fn writes(&self) -> bool;
 
+    /// Whether a full disk refuses it, given that it writes.
+    fn needs_disk_space(&self) -> bool {
+        true
+    }
+
     /// Whether a follower's read lease covers all of its reads.
     fn is_served_by_follower(&self, _state: &mut impl LockedState, _partition: &Partition, _now_ns: u64) -> bool {
         false
@@ -54,6 +59,9 @@ pub fn check_local(
     let may_answer = match state.role {
         // Keys may have moved since the caller chose the partition.
         _ if !state.keyspace.serves(work.scope()) && !planted(Bug::EmptiedAnswers) => false,
+        Role::Solo if work.writes() && state.is_solo_on_full_disk() && work.needs_disk_space() => {
+            return Err(NotLocal::Refused(Refusal::DiskFull));
+        }
         Role::Solo => partition.has_node_lease(now_ns),
         _ if work.writes() => false,
         Role::Leader => partition.lease_holds(now_ns) && !state.has_uncommitted(),

@@ -57,7 +57,13 @@ impl Invariant for Locks {
             // A new generation takes no writes until it has enough replicas, and a quarantined leader answers none.
             let writes = |node: &&Arc<Node>| {
                 let partition = node.member.routes.partitions().by_id(id);
-                !partition.is_rebuilding() && !stalled.contains(&id) && partition.lock().panic_mark().is_none()
+                let is_rebuilding = partition.is_rebuilding();
+                let state = partition.lock();
+                // A simulated disk that is full lacks the preallocated space in which a solo partition ends its writes.
+                !is_rebuilding
+                    && !stalled.contains(&id)
+                    && state.panic_mark().is_none()
+                    && !state.is_solo_on_full_disk()
             };
             scene.nodes.iter().find(|node| holds_lease(node, id.index())).filter(writes).map(|node| node.member.me.node)
         };

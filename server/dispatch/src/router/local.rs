@@ -20,6 +20,7 @@ use larder_replication::partition::{
     LockCheck, LockedState, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
     SubBatchOutcome, lock_queue,
 };
+use larder_replication::persistence_hooks::write_gate;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +48,11 @@ impl LocalWork for BatchWork<'_> {
 
     fn writes(&self) -> bool {
         self.batch.writes
+    }
+
+    /// A merge or split passes, since reads may depend on it.
+    fn needs_disk_space(&self) -> bool {
+        self.batch.ordered_epoch.is_none() && write_gate::needs_disk_space(&self.batch.bytes)
     }
 
     fn is_served_by_follower(&self, state: &mut impl LockedState, partition: &Partition, now_ns: u64) -> bool {

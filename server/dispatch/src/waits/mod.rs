@@ -154,7 +154,9 @@ impl Waits {
                 let over = self.router.env.until(wait.deadline_ns);
                 ticket.outcome(over, wait.client.until_unblocked()).await
             }
-            WaitStart::Refused(why @ (Refusal::Locked | Refusal::Misrouted)) => (SubBatchOutcome::Refused(why), None),
+            WaitStart::Refused(why @ (Refusal::Locked | Refusal::Misrouted | Refusal::DiskFull)) => {
+                (SubBatchOutcome::Refused(why), None)
+            }
             WaitStart::Refused(refusal) => {
                 let role = match refusal {
                     Refusal::NotLeader(leader) => Role::Follower(leader),

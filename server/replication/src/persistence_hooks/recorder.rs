@@ -221,6 +221,10 @@ impl EntryWriter for SoloWriter {
     fn generation(&self) -> u32 {
         self.recorder.generation
     }
+
+    fn is_disk_full(&self) -> bool {
+        self.recorder.wal.is_full()
+    }
 }
 
 impl Change {

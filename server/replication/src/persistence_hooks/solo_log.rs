@@ -27,6 +27,8 @@ pub trait EntryWriter: Send + Sync {
 
     /// The partition's generation, to which the entries belong.
     fn generation(&self) -> u32;
+
+    fn is_disk_full(&self) -> bool;
 }
 
 /// The solo counterpart of [`Mutations`](crate::partition::entry::Mutations). It holds one encoded batch.
@@ -87,6 +89,12 @@ impl PartitionState {
     #[inline]
     pub fn logs_alone(&self) -> bool {
         self.solo_log.is_some()
+    }
+
+    /// Whether this is a solo partition whose changes would have to wait for disk space.
+    #[inline]
+    pub fn is_solo_on_full_disk(&self) -> bool {
+        self.solo_log.as_ref().is_some_and(|log| log.writer.is_disk_full())
     }
 
     /// Logs the effects of the current lock hold.

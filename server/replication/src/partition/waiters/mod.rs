@@ -361,6 +361,9 @@ impl Partition {
             Role::Solo | Role::Leader if claims::is_misrouted(state.keyspace.ownership(), &wanted.batch) => {
                 return WaitStart::Refused(Refusal::Misrouted);
             }
+            Role::Solo if wanted.writes && state.is_solo_on_full_disk() => {
+                return WaitStart::Refused(Refusal::DiskFull);
+            }
             Role::Solo | Role::Leader => {}
         }
         let now = now.max(state.clock);
