@@ -7,6 +7,7 @@ use super::groups::{GroupInput, GroupOutput};
 use super::invariants::{self, Invariant};
 use super::network::Network;
 use super::node::Node;
+use super::run::Leaders;
 use super::runtime::current;
 use super::statistics::Counters;
 use crate::linearizability::{History, PairInput, PairOutput, QueueInput, QueueOutput};
@@ -15,7 +16,6 @@ use bytes::Bytes;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_metadata::{MetadataCommand, MetadataResponse, MetadataState};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -95,7 +95,7 @@ pub struct Evidence<'a> {
     /// The connection that read every key at the end.
     pub last_connection: u64,
     /// Partitions whose leader did not change during those reads; none if keys have begun to migrate since.
-    pub stable: &'a BTreeSet<PartitionId>,
+    pub stable: &'a Leaders,
 }
 
 /// An invariant violation.

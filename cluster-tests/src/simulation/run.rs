@@ -6,6 +6,7 @@ use super::extras::Extras;
 use super::faults::{self, Fault};
 use super::judge::{Evidence, Judge, Violation};
 use super::network::{Network, NetworkConditions, below};
+use super::node::Node;
 use super::runtime::{Handle, Sim, current, executor, ms, sleep};
 use super::shape::Shape;
 use super::statistics::Counters;
@@ -17,7 +18,7 @@ use larder_base::planted::{Bug, plant};
 use larder_metadata::{MetadataCommand, Settings};
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -115,7 +116,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let (pairs, queues) = cluster.take_histories();
     let metadata = cluster.metadata.latest_state();
     // The planner may begin a migration at rest, too. Its keys are then not where the plan says.
-    stable.retain(|_| metadata.plan == at_rest.plan);
+    stable.retain(|_, _| metadata.plan == at_rest.plan);
     judge.finish(&Evidence {
         commands: &cluster.take_commands(),
         pairs: &pairs,
@@ -214,18 +215,21 @@ async fn read_all(cluster: &Cluster, extras: Extras, skew_ms: u64) -> Result<u64
 }
 
 /// Also returns the partitions that have kept their leader during the reads.
-async fn with_stable_partitions<T>(cluster: &Cluster, reads: impl Future<Output = T>) -> (T, BTreeSet<PartitionId>) {
-    let (before, result) = (leaders(cluster), reads.await);
+async fn with_stable_partitions<T>(cluster: &Cluster, reads: impl Future<Output = T>) -> (T, Leaders) {
+    let (mut before, result) = (leaders(&cluster.network.nodes()), reads.await);
     // Messages on their way to followers arrive meanwhile.
     sleep(ms(300)).await;
-    let after = leaders(cluster);
-    (result, before.iter().filter(|(id, leader)| after.get(id) == Some(leader)).map(|(id, _)| *id).collect())
+    let after = leaders(&cluster.network.nodes());
+    before.retain(|id, leader| after.get(id) == Some(leader));
+    (result, before)
 }
 
 /// The leader of each partition, and its term.
-fn leaders(cluster: &Cluster) -> BTreeMap<PartitionId, (NodeNo, u64)> {
+pub type Leaders = BTreeMap<PartitionId, (NodeNo, u64)>;
+
+pub fn leaders(nodes: &[Arc<Node>]) -> Leaders {
     let mut leaders = BTreeMap::new();
-    for node in cluster.network.nodes() {
+    for node in nodes {
         for partition in node.member.routes.partitions().iter() {
             if matches!(partition.lock().role, Role::Leader | Role::Solo) {
                 let term = node.member.replicas.group(partition.id()).map_or(0, |group| group.term());

@@ -12,7 +12,7 @@ impl Invariant for Layouts {
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
-        for id in evidence.stable {
+        for id in evidence.stable.keys() {
             for node in evidence.nodes {
                 let extent = node.member.routes.partitions().by_id(*id).extent();
                 let (state, mut strays) = (node.member.routes.partitions().by_id(*id).lock(), Vec::new());

@@ -4,8 +4,8 @@
 use super::{Evidence, Invariant, holder_of};
 use crate::linearizability::{Outcome, StringOutput};
 use crate::simulation::client::KeyKind;
+use crate::simulation::run::leaders;
 use larder_keyspace::{EvictionGroup, EvictionPolicy};
-use larder_replication::partition::Role;
 
 pub struct Recency;
 
@@ -15,12 +15,10 @@ impl Invariant for Recency {
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
-        for id in evidence.stable {
-            let leads = |node: &&std::sync::Arc<_>| {
-                let node: &crate::simulation::node::Node = node;
-                matches!(node.member.routes.partitions().by_id(*id).lock().role, Role::Leader | Role::Solo)
-            };
-            let Some(leader) = evidence.nodes.iter().find(leads) else { continue };
+        let present = leaders(evidence.nodes);
+        // A successor knows the order only roughly.
+        for (id, (no, _)) in evidence.stable.iter().filter(|(id, leader)| present.get(id) == Some(leader)) {
+            let Some(leader) = evidence.nodes.iter().find(|node| node.member.me.node == *no) else { continue };
             // The keys that the final reads found, in the order in which they were read.
             let expected: Vec<&str> = evidence
                 .commands
