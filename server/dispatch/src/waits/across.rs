@@ -117,6 +117,9 @@ impl Waits {
         // Stream reads skip the probe: XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap
         // as the probe.
         let probes = Shape::of(command.spec) != Shape::Streams;
+        // A timeout in one queue says nothing about the other keys. Nil requires that all were empty at one instant.
+        let mut were_empty = false;
+        let has_time = || wait.deadline_ns.is_none_or(|ns| self.router.now().boot_ns < ns);
         while !self.router.routes.is_single_partition() {
             let (map, mut partitions) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
             (0..keys.len())
@@ -128,19 +131,22 @@ impl Waits {
                 return Ok(None);
             }
             let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
-            // If the keys are locked, go on to the queues, which wait for locks too and honour the timeout.
-            let ready = ready.or_else(|failure| if failure == Failure::Locked { Ok(None) } else { Err(failure) })?;
+            were_empty |= ready == Ok(None);
+            let ready = match ready {
+                // Go on to the queues, which wait for locks too and honour the timeout.
+                Err(Failure::Locked) if were_empty || has_time() => None,
+                ready => ready?,
+            };
             if let Some(last) = ready {
                 match self.attempt(&command, last, wait).await {
                     Delivery::Applied(replies) if is_null(replies.get(0)) && last + 1 < keys.len() => continue,
-                    Delivery::Applied(replies) if is_null(replies.get(0)) => {}
-                    Delivery::Failed(Failure::Locked)
-                        if wait.deadline_ns.is_none_or(|ns| self.router.now().boot_ns < ns) => {}
+                    Delivery::Applied(replies) if is_null(replies.get(0)) => were_empty = true,
+                    Delivery::Failed(Failure::Locked) if has_time() => {}
                     delivery => return Ok(Some((delivery, None))),
                 }
             }
             match self.await_turn(&stand_in, &partitions, wait).await {
-                (Delivery::Applied(replies), why) if why.is_some() || is_null(replies.get(0)) => {
+                (Delivery::Applied(replies), why) if why.is_some() || were_empty && is_null(replies.get(0)) => {
                     return Ok(Some((Delivery::Applied(wait.wanted.nothing()), why)));
                 }
                 (Delivery::Failed(failure), _) if failure != Failure::KeysSpread => return Err(failure),
