@@ -177,6 +177,11 @@ fn a_sole_replica_refuses_writes_on_a_full_disk() {
             assert!(refusal.starts_with("MISCONF"), "{write}: {refusal}");
         }
         (0..40).for_each(|key| assert_eq!(client.say(&format!("GET {{{key}}}")), key.to_string()));
+        // These reads take locks.
+        let keys: String = (0..40).map(|key| format!(" {{{key}}}")).collect();
+        assert_eq!([client.say(&format!("WATCH{keys}")), client.say("MULTI")], ["OK", "OK"]);
+        assert_eq!(client.say(&format!("EXISTS{keys}")), "QUEUED");
+        assert_eq!(client.words("EXEC").unwrap().elements()[0], Value::Integer(40));
         wait_until("the other node's partitions take writes", LIMIT, || {
             let is_written = |key: &u32| client.say(&format!("SET {{{key}}}short a")) == "OK";
             (0..40).find(is_written).ok_or_else(|| "all are refused".to_owned())

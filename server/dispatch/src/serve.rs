@@ -93,7 +93,7 @@ impl Dispatcher {
                 Some(begun) => Box::pin(begun.traced_outcome(&this.routes)).await.0,
                 None => this.serve_accepted(&run, from, now).await,
             };
-            this.routes.until_logged(writes).await;
+            this.routes.until_logged(writes && !matches!(outcome, SubBatchOutcome::Refused(_))).await;
             this.encode(outcome).await
         };
         answers.later(to, Box::pin(reply));
@@ -134,7 +134,7 @@ impl Dispatcher {
             Ok(accepted) => self.serve_accepted(&accepted, from, now).await,
             Err(outcome) => return outcome,
         };
-        self.routes.until_logged(true).await;
+        self.routes.until_logged(!matches!(outcome, SubBatchOutcome::Refused(_))).await;
         outcome
     }
 

@@ -197,7 +197,10 @@ impl<'a> Attempt<'a> {
                 break;
             }
         }
-        self.resolver.router.until_solo_logged(&steps[..all.len()]).await;
+        // A refusal must not wait for a full disk, while the attempt holds locks elsewhere.
+        let granted = steps.into_iter().zip(&all).filter_map(|(step, result)| result.is_ok().then_some(step));
+        let granted = Vec::from_iter(granted);
+        self.resolver.router.until_solo_logged(&granted).await;
         Ok(all)
     }
 

@@ -50,9 +50,9 @@ impl LocalWork for BatchWork<'_> {
         self.batch.writes
     }
 
-    /// A merge or split passes, since reads may depend on it.
+    /// The node's own steps pass, in the WAL's preallocated space: reads and backups may depend on them.
     fn needs_disk_space(&self) -> bool {
-        self.batch.ordered_epoch.is_none() && write_gate::needs_disk_space(&self.batch.bytes)
+        write_gate::writes(&self.batch.bytes, false)
     }
 
     fn is_served_by_follower(&self, state: &mut impl LockedState, partition: &Partition, now_ns: u64) -> bool {

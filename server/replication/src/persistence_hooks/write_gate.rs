@@ -10,7 +10,7 @@ use crate::raft::network::GroupRaft;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::internal::transaction::{Intent, only_releases};
+use larder_engine::internal::transaction::Intent;
 use larder_engine::spec::table::FIRST_INTERNAL_ID;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
@@ -104,14 +104,8 @@ pub(crate) fn too_few_followers<RT: AsyncRuntime>(
     }
 }
 
-/// Whether a full disk refuses an encoded batch. Transactions under way still end, in the space that is preallocated
-/// for writes in flight: otherwise their keys could not be read.
-pub fn needs_disk_space(batch: &[u8]) -> bool {
-    writes(batch, true) && !only_releases(batch)
-}
-
 /// Whether an encoded batch of commands may change anything. The node's own mutations count only `with_internal`.
-pub(crate) fn writes(batch: &[u8], with_internal: bool) -> bool {
+pub fn writes(batch: &[u8], with_internal: bool) -> bool {
     let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;

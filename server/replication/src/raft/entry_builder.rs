@@ -213,13 +213,11 @@ impl EntryBuilder {
         );
     }
 
-    /// Refuses the sub-batches that may change anything.
+    /// Refuses the sub-batches that may change anything. Transactions under way still end on a full disk, in the space
+    /// that is preallocated for writes in flight: otherwise their keys could not be read.
     pub(super) fn refuse_writes(&mut self, refusal: Refusal) {
-        let is_refused = |batch: &[u8]| match refusal {
-            Refusal::DiskFull => write_gate::needs_disk_space(batch),
-            _ => write_gate::writes(batch, true),
-        };
-        self.refuse_unless(|sub_batch| !is_refused(&sub_batch.encoded), refusal);
+        let is_exempt = |batch: &[u8]| refusal == Refusal::DiskFull && transaction::only_releases(batch);
+        self.refuse_unless(|it| !write_gate::writes(&it.encoded, true) || is_exempt(&it.encoded), refusal);
     }
 
     /// Like [`Self::refuse_writes`], but expiry, eviction and merges go on.
