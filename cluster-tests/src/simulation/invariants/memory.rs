@@ -3,6 +3,7 @@
 //! when it catches up or gets a replica, and then only until the leaders have evicted what they can: a follower
 //! refuses neither committed entries nor a snapshot. `full_cache` bounds the working memory.
 
+use super::leases::holds_lease;
 use super::{Evidence, Invariant, Scene};
 use crate::simulation::node::Node;
 use crate::simulation::runtime::{Pid, current};
@@ -34,7 +35,7 @@ pub struct Memory {
 #[derive(Default)]
 struct Excuse {
     replicas: BTreeSet<PartitionId>,
-    /// When it last got a replica, was out of touch or was underestimated.
+    /// When it last got a replica, was out of touch, was underestimated, or still lacked a leader that could evict.
     since_ns: u64,
     /// What no eviction could free when it had caught up, if it was above its limit then.
     unevictable_bytes: usize,
@@ -102,7 +103,10 @@ impl Invariant for Memory {
             let has_items = partitions.filter(|partition| partition.last_applied().is_some());
             let before = std::mem::replace(&mut excuse.replicas, has_items.map(|partition| partition.id()).collect());
             let is_out_of_touch = scene.nodes.iter().any(|other| !scene.network.reaches(other.member.me.node, me));
+            let awaits_leader = now_ns <= excuse.since_ns + CATCH_UP_NS
+                && excuse.replicas.iter().any(|id| !scene.nodes.iter().any(|other| holds_lease(other, id.index())));
             if is_out_of_touch
+                || awaits_leader
                 || is_underestimated(node, scene, have_just_compressed)
                 || !excuse.replicas.is_subset(&before)
             {
