@@ -239,13 +239,17 @@ pub(super) async fn total(cluster: &Arc<Cluster>, coordinator: usize) {
     let cuts = opened.await.ok().and_then(|cuts| cuts.into_iter().collect::<Option<Vec<_>>>());
     sleep(ms(below(100))).await;
     if let Some(cuts) = cuts.filter(|_| has_held) {
-        cluster.network.counters.coordinated_checkpoint.add(1);
-        for (index, cut) in cuts {
-            let Some((node, disk)) = cluster.node(index).zip(cluster.disk(index)) else { continue };
+        let save = |(index, cut)| {
+            let (node, disk) = cluster.node(index).zip(cluster.disk(index))?;
             let member = &node.member;
             let saved = member.replicas.save(disk.path(), &member.metadata.state(), CheckpointUrgency::Fast, Some(cut));
-            saved.expect("the disk works");
-            crash(cluster, index, member.me.node, ms(1 + below(500)));
+            Some((index, member.me.node, saved.expect("the disk works").is_coordinated))
+        };
+        let saved = Vec::from_iter(cuts.into_iter().filter_map(save));
+        // A node gives its cut up if the old versions of changed keys outgrow their memory, and reports that.
+        if saved.iter().all(|(.., is_coordinated)| *is_coordinated) {
+            cluster.network.counters.coordinated_checkpoint.add(1);
+            saved.into_iter().for_each(|(index, no, _)| crash(cluster, index, no, ms(1 + below(500))));
         }
     }
     bank.audit(false).await;
