@@ -13,6 +13,7 @@ pub(crate) mod mode;
 use crate::batch::{Delivery, Failure};
 use crate::commit::Resolver;
 use crate::commit::attempt::Attempt;
+use crate::liveness::CHECK_PERIOD;
 use crate::router::Router;
 use crate::router::key_map::POLL_TIMEOUT;
 use crate::scan_step::parse_step;
@@ -83,13 +84,20 @@ impl KeyPlacement {
         attempt.lock_partitions(&[PartitionId(0)], None).await.ok().map(|()| attempt)
     }
 
-    /// Ends a suspension of migration as soon as any partition has no leader. Otherwise its holder would wait for that
-    /// partition, and block every transaction in the first partition. Never returns.
+    /// Ends a suspension of migration as soon as any partition has no leader, or a merge is under way. Otherwise its
+    /// holder would wait for a partition, and block every transaction in the first one, and the merge. Never returns.
     pub async fn lift_if_held_up(&self, suspension: &mut Option<impl Send>) -> Infallible {
         if suspension.is_some() {
-            let partitions = self.router.routes.sharded_map().partitions().into_iter();
-            select_all(partitions.map(|id| self.router.liveness.until_leaderless(self.router.partition(id)).boxed()))
-                .await;
+            let router = &self.router;
+            let partitions = router.routes.sharded_map().partitions().into_iter();
+            let leaderless =
+                partitions.map(|id| router.liveness.until_leaderless(router.partition(id)).map(drop).boxed());
+            let merging = async {
+                while !router.routes.metadata().is_some_and(|metadata| metadata.state().keys.under_way) {
+                    (router.env.sleep)(CHECK_PERIOD).await;
+                }
+            };
+            select_all(leaderless.chain([merging.boxed()])).await;
             *suspension = None;
         }
         std::future::pending().await
