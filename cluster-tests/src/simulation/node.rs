@@ -336,7 +336,7 @@ impl Node {
                     from += used;
                 }
                 executor.until_logged().await;
-                if outgoing.send(replies.into()).is_err() {
+                if current().has_panicked() || outgoing.send(replies.into()).is_err() {
                     return;
                 }
             }

@@ -291,6 +291,14 @@ impl Executor {
         self.after_unwinding.set(Some(then));
     }
 
+    /// Whether the running task has panicked fatally. It runs on if Lua has caught that, but a real process has ended.
+    pub fn has_panicked(&self) -> bool {
+        let then = self.after_unwinding.take();
+        let has_panicked = then.is_some();
+        self.after_unwinding.set(then);
+        has_panicked
+    }
+
     /// Whether it was killed.
     pub fn is_dead(&self, pid: Pid) -> bool {
         self.processes.borrow()[pid.0].dead
