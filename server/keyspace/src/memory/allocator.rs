@@ -313,6 +313,16 @@ mod tests {
         assert_eq!(delay(), super::PURGE_DELAY_MS);
     }
 
+    /// `.cargo/config.toml` has the compiler flag. A block on a shared page would be rounded up to its size class.
+    #[test]
+    #[cfg(target_os = "linux")]
+    #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
+    fn large_blocks_share_no_pages() {
+        // SAFETY: it computes a number.
+        let bytes = unsafe { libmimalloc_sys::mi_good_size(270_000) };
+        assert_eq!(bytes, 270_000usize.next_multiple_of(rustix::param::page_size()));
+    }
+
     /// The allocator tells the kernel only if the right option was set before it started.
     #[test]
     #[cfg(target_os = "linux")]
