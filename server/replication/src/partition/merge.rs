@@ -247,12 +247,20 @@ impl Partition {
         }
     }
 
-    /// Drops the keys that await a merge in the siblings, if an arriving snapshot has them, too. This replica has
-    /// discarded its items for that snapshot, so it will never take them over.
-    pub(crate) async fn drop_taken_by(&self, arriving: KeyspaceShape) {
+    /// Drops the keys that await a merge in the siblings, if an arriving snapshot lies beyond that merge. This replica
+    /// has discarded its items for that snapshot, so it will never take them over.
+    pub(crate) async fn drop_passed_by(&self, arriving: KeyspaceShape) {
         let Some(all) = self.siblings().filter(|_| self.is_first()) else { return };
         for other in all.iter().filter(|other| other.extent() == Extent::Closed) {
-            drop_if_taken(arriving, &mut other.locked().await);
+            drop_if_closed_by(arriving.map_epoch, &mut other.locked().await);
+        }
+    }
+
+    /// Drops this replica's keys if they await a merge that the first partition has passed without them.
+    pub(crate) async fn drop_if_passed(&self) {
+        if let Some(all) = self.siblings().filter(|_| self.extent() == Extent::Closed) {
+            let passed = all[0].map_epoch();
+            drop_if_closed_by(passed, &mut self.locked().await);
         }
     }
 
@@ -281,8 +289,15 @@ fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Pa
 /// Empties a closed partition if the first partition, whose shape is `taken`, has been merged without it. Its keys
 /// would otherwise stay forever.
 fn drop_if_taken(taken: KeyspaceShape, closed: &mut PartitionGuard<'_>) {
+    if taken.extent == Extent::All {
+        drop_if_closed_by(taken.map_epoch, closed);
+    }
+}
+
+/// Empties a partition that is closed for the merge to `map_epoch`, or for an earlier one.
+fn drop_if_closed_by(map_epoch: PartitionMapEpoch, closed: &mut PartitionGuard<'_>) {
     let waits = closed.keyspace.shape();
-    if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.map_epoch <= taken.map_epoch {
+    if waits.extent == Extent::Closed && waits.map_epoch <= map_epoch {
         reclaim::later(closed.keyspace.detach_closed());
         closed.give_up_panic_mark();
     }
@@ -381,15 +396,21 @@ mod tests {
         state.publish_memory();
     }
 
-    #[test]
-    fn closed_keys_make_room_only_for_a_snapshot_that_has_them() {
-        let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
-        let table = PartitionTable::new([0, 1].map(new));
-        assert!(table[1].merge_or_split_now(None, PartitionMapEpoch(3)));
-        for (epoch, left) in [(1, Extent::Closed), (2, Extent::Closed), (3, Extent::Nothing)] {
-            let arriving = KeyspaceShape::of(PartitionMapEpoch(epoch), true, 2);
-            futures::FutureExt::now_or_never(table[0].drop_taken_by(arriving)).unwrap();
-            assert_eq!(table[1].extent(), left);
+    #[tokio::test]
+    async fn closed_keys_make_room_only_once_the_first_partition_passes_their_merge() {
+        let rows = [(1, Extent::Closed), (2, Extent::Closed), (3, Extent::Nothing), (4, Extent::Nothing)];
+        for ((epoch, left), is_installed) in rows.into_iter().flat_map(|row| [(row, false), (row, true)]) {
+            let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
+            let table = PartitionTable::new([0, 1].map(new));
+            assert!(table[1].merge_or_split_now(None, PartitionMapEpoch(3)));
+            let (shape, meta) = (KeyspaceShape::of(PartitionMapEpoch(epoch), true, 2), table[0].lock().snapshot_meta());
+            if is_installed {
+                table[0].install(&meta, Keyspace::of_shape(HashSeed([1; 16]), shape), 0, None).await;
+                table[1].drop_if_passed().await;
+            } else {
+                table[0].drop_passed_by(shape).await;
+            }
+            assert_eq!(table[1].extent(), left, "{epoch}, {is_installed}");
         }
     }
 

@@ -69,6 +69,7 @@ pub(super) async fn make_room<RT: AsyncRuntime>(group: &Group<RT>) {
     if !replacement().is_some_and(|it| lacks_room(group, it.bytes)) || planted(Bug::ItemsAreHeldTwice) {
         return;
     }
+    group.partition.drop_if_passed().await;
     let arriving = {
         let mut state = group.partition.locked().await;
         let Some(Replacement { from, index, shape, .. }) = replacement() else { return };
@@ -90,7 +91,7 @@ pub(super) async fn make_room<RT: AsyncRuntime>(group: &Group<RT>) {
         }
         shape
     };
-    group.partition.drop_taken_by(arriving).await;
+    group.partition.drop_passed_by(arriving).await;
 }
 
 /// Starts a resync if neither a snapshot nor an entry is due any more. Entries are skipped while a snapshot is about
