@@ -61,6 +61,7 @@ impl SmallDisk {
     pub fn while_full<T>(&self, work: impl FnOnce() -> T) -> T {
         let path = self.path().join("more-ballast");
         let done = AtomicBool::new(false);
+        self.fill();
         let result = thread::scope(|scope| {
             scope.spawn(|| {
                 let mut file = File::create(&path).expect("a file");
@@ -76,6 +77,7 @@ impl SmallDisk {
             work()
         });
         fs::remove_file(&path).expect("the ballast goes");
+        self.free();
         result
     }
 
