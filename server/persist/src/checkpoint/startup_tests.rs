@@ -99,7 +99,8 @@ fn damaged_partitions_are_not_offered_and_the_file_is_kept() {
 
 #[test]
 fn a_merged_partition_is_not_offered_if_the_file_lacks_its_keys() {
-    for (epochs, expected) in [([1, 1, 1], &[0, 1, 2][..]), ([0, 1, 0], &[0, 2]), ([1, 3, 3], &[0, 1, 2])] {
+    let rows = [([1, 1, 1], &[0, 1, 2][..]), ([0, 1, 0], &[0, 2]), ([2, 1, 2], &[0, 2]), ([1, 3, 3], &[0, 1, 2])];
+    for (epochs, expected) in rows {
         let dir = tempfile::tempdir().unwrap();
         let checkpoint = Arc::new(saved_at(dir.path(), epochs));
         assert_eq!(checkpoint.positions(|work| work()), None);
