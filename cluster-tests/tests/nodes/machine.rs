@@ -187,6 +187,16 @@ fn a_sole_replica_refuses_writes_on_a_full_disk() {
             (0..40).find(is_written).ok_or_else(|| "all are refused".to_owned())
         });
     }
+    // The locks of such reads would soon use up the preallocated space, and then wait for more.
+    let keys: String = (0..40).map(|key| format!(" {{{key}}}{value}")).collect();
+    for _ in 0..40 {
+        assert_eq!([clients[0].say(&format!("WATCH{keys}")), clients[0].say("MULTI")], ["OK", "OK"]);
+        assert_eq!(clients[0].say(&format!("EXISTS{keys}")), "QUEUED");
+        match clients[0].words("EXEC").unwrap() {
+            Value::Error(refusal) => assert!(refusal.contains("MISCONF"), "{refusal}"),
+            replies => assert_eq!(replies.elements(), [Value::Integer(0)]),
+        }
+    }
     disk.free();
     wait_until("writes are let in again", LIMIT, || match clients[1].say(&format!("MSET{all}")) {
         answer if answer == "OK" => Ok(()),

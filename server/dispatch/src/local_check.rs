@@ -19,7 +19,7 @@ pub trait LocalWork {
     fn writes(&self) -> bool;
 
     /// Whether a full disk refuses it, given that it writes.
-    fn needs_disk_space(&self) -> bool {
+    fn needs_disk_space(&self, _state: &PartitionState) -> bool {
         true
     }
 
@@ -59,7 +59,7 @@ pub fn check_local(
     let may_answer = match state.role {
         // Keys may have moved since the caller chose the partition.
         _ if !state.keyspace.serves(work.scope()) && !planted(Bug::EmptiedAnswers) => false,
-        Role::Solo if work.writes() && state.is_solo_on_full_disk() && work.needs_disk_space() => {
+        Role::Solo if work.writes() && state.is_solo_on_full_disk() && work.needs_disk_space(state) => {
             return Err(NotLocal::Refused(Refusal::DiskFull));
         }
         Role::Solo => partition.has_node_lease(now_ns),

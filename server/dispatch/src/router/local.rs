@@ -13,7 +13,7 @@ use larder_base::ids::DatabaseNo;
 use larder_config::setting;
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::internal::transaction::claims;
+use larder_engine::internal::transaction::{claims, only_releases};
 use larder_keyspace::Scope;
 use larder_replication::partition::follower_reads::serves_as_follower;
 use larder_replication::partition::{
@@ -50,9 +50,12 @@ impl LocalWork for BatchWork<'_> {
         self.batch.writes
     }
 
-    /// The node's own steps pass, in the WAL's preallocated space: reads and backups may depend on them.
-    fn needs_disk_space(&self) -> bool {
-        write_gate::writes(&self.batch.bytes, false)
+    /// The node's own steps pass while the WAL's preallocated space lasts: reads and backups may depend on them. Its
+    /// rest is for the steps that make keys readable again.
+    fn needs_disk_space(&self, state: &PartitionState) -> bool {
+        let bytes = &self.batch.bytes;
+        let may_use_rest = || self.batch.ordered_epoch.is_some() || only_releases(bytes);
+        write_gate::writes(bytes, !state.solo_log_has_space_for(bytes.len()) && !may_use_rest())
     }
 
     fn is_served_by_follower(&self, state: &mut impl LockedState, partition: &Partition, now_ns: u64) -> bool {

@@ -225,6 +225,10 @@ impl EntryWriter for SoloWriter {
     fn is_disk_full(&self) -> bool {
         self.recorder.wal.is_full()
     }
+
+    fn has_space_for(&self, bytes: usize) -> bool {
+        self.recorder.wal.has_space_for(bytes)
+    }
 }
 
 impl Change {

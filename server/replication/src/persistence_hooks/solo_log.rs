@@ -29,6 +29,9 @@ pub trait EntryWriter: Send + Sync {
     fn generation(&self) -> u32;
 
     fn is_disk_full(&self) -> bool;
+
+    /// Whether `bytes` can be logged without waiting for disk space.
+    fn has_space_for(&self, bytes: usize) -> bool;
 }
 
 /// The solo counterpart of [`Mutations`](crate::partition::entry::Mutations). It holds one encoded batch.
@@ -95,6 +98,11 @@ impl PartitionState {
     #[inline]
     pub fn is_solo_on_full_disk(&self) -> bool {
         self.solo_log.as_ref().is_some_and(|log| log.writer.is_disk_full())
+    }
+
+    /// Whether a solo partition can log `bytes` without waiting for disk space.
+    pub fn solo_log_has_space_for(&self, bytes: usize) -> bool {
+        self.solo_log.as_ref().is_none_or(|log| log.writer.has_space_for(bytes))
     }
 
     /// Logs the effects of the current lock hold.
