@@ -8,6 +8,7 @@ use super::runtime::{Sim, boot_ns, current, env, ms, sleep, spawn};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::disks::CheckpointUrgency;
 use larder_cluster::member::Member;
+use larder_cluster::replicas::checkpoint::epoch_of_keys;
 use larder_cluster::replicas::recovery::inspection::{Inspection, OpenParams};
 use larder_metadata::MetadataState;
 use larder_persist::checkpoint::{CheckpointFile, FILE_NAME};
@@ -350,10 +351,9 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
 /// Whether a checkpoint would not have to wait for a replica. Nothing else could run meanwhile.
 pub fn can_save(member: &Member<Sim>) -> bool {
     let partitions = member.routes.partitions();
-    let is_busy = |partition: &Arc<Partition>| {
-        partition.is_loading() || partition.open_checkpoint_reader(false).err() == Some(CheckpointObstacle::Busy)
-    };
-    let held = partitions.initial().iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
-    let map_epochs: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.map_epoch()).collect();
+    let obstacle = |partition: &Arc<Partition>| member.replicas.open_reader(partition.id(), false).err();
+    let is_busy = |it: &Arc<Partition>| it.is_loading() || obstacle(it) == Some(CheckpointObstacle::Busy);
+    let held = partitions.initial().iter().filter(|partition| obstacle(partition).is_none());
+    let map_epochs: BTreeSet<_> = held.map(|partition| epoch_of_keys(partition.lock().keyspace.shape())).collect();
     !member.replicas.is_stopped() && !partitions.iter().any(is_busy) && map_epochs.len() <= 1
 }

@@ -6,8 +6,9 @@ use crate::disks::{CheckpointUrgency, own_checkpoint};
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
-use larder_keyspace::KeyspaceShape;
+use larder_keyspace::{Extent, KeyspaceShape};
 use larder_metadata::MetadataState;
 use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME, Metadata, Position, RaftPart, Section,
@@ -68,6 +69,11 @@ pub(crate) struct OpenReplica {
     position: Position,
     raft: Option<RaftState>,
     reader: SnapshotReader,
+}
+
+/// The epoch by which a replica has its keys. A closed one still has those from before the merge.
+pub fn epoch_of_keys(shape: KeyspaceShape) -> PartitionMapEpoch {
+    if shape.extent == Extent::Closed { shape.map_epoch.before() } else { shape.map_epoch }
 }
 
 /// Whether a backup has the partition's snapshot reader, and keeps it. Only a background checkpoint waits for that.
@@ -239,7 +245,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 // Replicas that stopped in the middle of a merge or split resume from that point.
                 Some(shape)
                     if urgency == CheckpointUrgency::Last
-                        || shapes.iter().all(|(_, it)| it.map_epoch == shape.map_epoch) =>
+                        || shapes.iter().all(|(_, it)| epoch_of_keys(*it) == epoch_of_keys(shape)) =>
                 {
                     shapes.push((id, shape));
                 }
@@ -276,6 +282,16 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         Ok(Vec::new())
     }
 
+    /// Opens the snapshot reader of a replica. A checkpoint that closes a gap in the WAL does not wait for a merge: the
+    /// merge may wait for a lock, the lock for a partition that is rebuilt, and its new voters for this checkpoint.
+    pub fn open_reader(&self, id: PartitionId, is_last: bool) -> Result<CheckpointReader, CheckpointObstacle> {
+        if is_last || !self.wal().is_some_and(|wal| wal.has_gaps()) {
+            return self.partition(id).open_checkpoint_reader(is_last);
+        }
+        let first = self.partition(PartitionId(0)).lock().keyspace.shape();
+        self.partition(id).open_reader_before_merge(first)
+    }
+
     /// Opens a replica. `None` if it is not in memory.
     fn open_one(&self, id: PartitionId, urgency: CheckpointUrgency) -> Result<Option<OpenReplica>, CheckpointError> {
         let mut begun_at = Instant::now();
@@ -286,7 +302,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 begun_at = Instant::now();
             }
             let begun = *self.slots[id.index()].begun.lock();
-            let reader = self.partition(id).open_checkpoint_reader(urgency == CheckpointUrgency::Last);
+            let reader = self.open_reader(id, urgency == CheckpointUrgency::Last);
             match reader.and_then(|reader| self.describe(id, begun, reader, urgency).ok_or(CheckpointObstacle::Busy)) {
                 Ok(opened) => return Ok(Some(opened)),
                 Err(why)

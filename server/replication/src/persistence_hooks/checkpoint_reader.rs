@@ -2,8 +2,10 @@
 
 use crate::partition::entry::LogId;
 use crate::partition::{Partition, PartitionState, Role, SnapshotReader};
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::{Extent, KeyspaceShape};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -60,7 +62,16 @@ impl Partition {
     /// Opens a snapshot reader. `is_last` marks the final checkpoint: the replica has stopped, and will not learn
     /// whether its last changes were committed.
     pub fn open_checkpoint_reader(self: &Arc<Self>, is_last: bool) -> Result<CheckpointReader, CheckpointObstacle> {
-        self.open_reader_of(&mut self.lock(), is_last)
+        self.open_reader_of(&mut self.lock(), is_last, None)
+    }
+
+    /// Opens a snapshot reader for a running replica, even if it is closed for the merge that follows `first`, the
+    /// shape of the first partition.
+    pub fn open_reader_before_merge(
+        self: &Arc<Self>,
+        first: KeyspaceShape,
+    ) -> Result<CheckpointReader, CheckpointObstacle> {
+        self.open_reader_of(&mut self.lock(), false, (first.extent == Extent::Own).then_some(first.map_epoch))
     }
 
     /// Opens a snapshot reader if the replica has applied the transaction barrier `id`, and not yet its end. Does not
@@ -68,7 +79,7 @@ impl Partition {
     pub fn open_reader_at_barrier(self: &Arc<Self>, id: TransactionId) -> Result<CheckpointReader, CheckpointObstacle> {
         let mut state = self.enter().ok_or(CheckpointObstacle::Busy)?;
         if state.keyspace.transactions().lock_of(id).is_some() {
-            return self.open_reader_of(&mut state, false);
+            return self.open_reader_of(&mut state, false, None);
         }
         let is_empty = state.role == Role::Absent || state.applied.is_none() || state.has_discarded_items();
         Err(if is_empty { CheckpointObstacle::NotHere } else { CheckpointObstacle::Busy })
@@ -83,6 +94,7 @@ impl Partition {
         self: &Arc<Self>,
         state: &mut PartitionState,
         is_last: bool,
+        unmerged: Option<PartitionMapEpoch>,
     ) -> Result<CheckpointReader, CheckpointObstacle> {
         let is_here = match state.role {
             Role::Absent => state.is_stopped_solo,
@@ -92,7 +104,9 @@ impl Partition {
         if !is_here || state.has_discarded_items() && !planted(Bug::DiscardedReplicaIsSaved) {
             return Err(CheckpointObstacle::NotHere);
         }
-        if state.keyspace.extent().is_in_transit() && !is_last || state.reader_index.is_some() {
+        let KeyspaceShape { extent, map_epoch, .. } = state.keyspace.shape();
+        let awaits_merge = extent == Extent::Closed && unmerged == Some(map_epoch.before());
+        if extent.is_in_transit() && !is_last && !awaits_merge || state.reader_index.is_some() {
             return Err(CheckpointObstacle::Busy);
         }
         match state.speculative_entry() {
@@ -130,9 +144,9 @@ mod tests {
     use crate::partition::testing::partition;
     use bytes::BytesMut;
     use larder_base::ids::{NodeNo, PartitionId};
-    use larder_keyspace::Deadline;
     use larder_keyspace::collections::limits::Limits;
     use larder_keyspace::transactions::Conditions;
+    use larder_keyspace::{Deadline, HashSeed};
 
     #[test]
     fn a_replica_is_saved_as_it_was_when_the_view_was_opened() {
@@ -176,5 +190,16 @@ mod tests {
         for role in [Role::Absent, Role::Follower(None)] {
             assert_eq!(partition(role).open_checkpoint_reader(true).err(), Some(CheckpointObstacle::NotHere));
         }
+    }
+
+    #[test]
+    fn a_closed_replica_is_read_only_beside_a_first_partition_that_has_yet_to_merge() {
+        let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Solo));
+        let table = crate::partition::PartitionTable::new([0, 1].map(new));
+        assert!(table[1].merge_or_split_now(None, PartitionMapEpoch(3)));
+        let is_read =
+            |epoch| table[1].open_reader_before_merge(KeyspaceShape::of(PartitionMapEpoch(epoch), true, 2)).is_ok();
+        assert_eq!([0, 1, 2, 3, 4].map(is_read), [false, false, true, false, false]);
+        assert_eq!(table[1].open_checkpoint_reader(false).err(), Some(CheckpointObstacle::Busy));
     }
 }

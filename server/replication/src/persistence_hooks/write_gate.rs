@@ -65,7 +65,7 @@ impl GroupHost {
 /// The reason, if any, why `bytes` of writes must not enter the log now.
 ///
 /// A merge or split (`is_order`) passes while the group is rebuilt: its new voters need a checkpoint, which their nodes
-/// cannot write in the middle of one.
+/// cannot write in most stages of one.
 pub(crate) fn refusal<RT: AsyncRuntime>(
     host: &GroupHost,
     raft: &GroupRaft<RT>,
