@@ -71,7 +71,8 @@ impl Coverage {
         if sections.iter().any(|section| section.extent() == Some(Extent::All)) {
             return None;
         }
-        let own = sections.iter().filter(|section| section.extent() == Some(Extent::Own));
+        // A partition that is in the middle of a merge or split still has its own keys.
+        let own = sections.iter().filter(|section| section.extent().is_some_and(|extent| extent != Extent::Nothing));
         let mut partitions: Vec<u16> = own.map(|section| section.partition.0).collect();
         partitions.sort_unstable();
         let count = u16::try_from(partitions.len()).unwrap_or(SLOTS).min(SLOTS);
