@@ -35,7 +35,7 @@ pub struct Memory {
 #[derive(Default)]
 struct Excuse {
     replicas: BTreeSet<PartitionId>,
-    /// When it last got a replica, was out of touch, was underestimated, or still lacked a leader that could evict.
+    /// When it last got a replica, was out of touch, was underestimated, or could not evict yet.
     since_ns: u64,
     /// What no eviction could free when it had caught up, if it was above its limit then.
     unevictable_bytes: usize,
@@ -47,7 +47,9 @@ fn usage(node: &Node) -> String {
     let (budget, partitions) = (&node.member.budget, node.member.routes.partitions());
     let parts = partitions.iter().map(|partition| {
         let index = partition.last_applied().map_or(0, |id| id.index);
-        format!("{} + {} of log at entry {index}", partition.memory_bytes(), partition.log_bytes())
+        let (bytes, log_bytes, extent) = (partition.memory_bytes(), partition.log_bytes(), partition.extent());
+        let locks = partition.lock().keyspace.transactions().lock_ids().count();
+        format!("{bytes} + {log_bytes} of log at entry {index} ({extent:?}, {locks} locks)")
     });
     let (me, parts) = (node.member.me.node, Vec::from_iter(parts).join(", "));
     format!("node {me} uses {} of {} bytes: {parts}", budget.charged_bytes(), budget.limit_bytes())
@@ -62,6 +64,12 @@ fn unevictable_bytes(node: &Node) -> usize {
         partition.log_bytes() + keyspace.unevictable_bytes() + keyspace.memory_bytes().saturating_sub(items)
     };
     partitions.map(of_partition).sum()
+}
+
+/// Whether a merge, a split or a lock on a whole partition keeps keys from being evicted. Other invariants bound these.
+fn has_frozen_keys(node: &Node) -> bool {
+    let mut states = node.member.routes.partitions().iter().map(|partition| partition.lock());
+    states.any(|state| state.keyspace.extent().is_in_transit() || state.keyspace.transactions().is_exclusive())
 }
 
 /// What other replicas have freed by entries that this node has yet to apply. Each partition has its own log, so a
@@ -103,10 +111,11 @@ impl Invariant for Memory {
             let has_items = partitions.filter(|partition| partition.last_applied().is_some());
             let before = std::mem::replace(&mut excuse.replicas, has_items.map(|partition| partition.id()).collect());
             let is_out_of_touch = scene.nodes.iter().any(|other| !scene.network.reaches(other.member.me.node, me));
-            let awaits_leader = now_ns <= excuse.since_ns + CATCH_UP_NS
-                && excuse.replicas.iter().any(|id| !scene.nodes.iter().any(|other| holds_lease(other, id.index())));
+            let lacks_leader = |id: &PartitionId| !scene.nodes.iter().any(|other| holds_lease(other, id.index()));
+            let cannot_evict_yet = now_ns <= excuse.since_ns + CATCH_UP_NS
+                && (excuse.replicas.iter().any(lacks_leader) || has_frozen_keys(node));
             if is_out_of_touch
-                || awaits_leader
+                || cannot_evict_yet
                 || is_underestimated(node, scene, have_just_compressed)
                 || !excuse.replicas.is_subset(&before)
             {
