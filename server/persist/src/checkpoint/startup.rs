@@ -168,7 +168,7 @@ impl StartupCheckpoint {
                 CheckpointState::Read(file, damaged) => {
                     let first = file.section(PartitionId(0));
                     let intact = |section: &&Section| match section.extent() {
-                        // Its keys are in the first section, unless that one is from before the merge, or after a split.
+                        // Its keys are in the first section, unless that one precedes the merge or follows a split.
                         Some(Extent::Nothing) => {
                             let is_unmerged = |first: &Section| first.extent() != Some(Extent::All);
                             !damaged.contains(&PartitionId(0)) && !first.is_some_and(is_unmerged)
