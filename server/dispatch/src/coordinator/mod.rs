@@ -241,6 +241,9 @@ impl Coordinator {
                 if request.watches.iter().any(|watch| watch.has_moved(&history.map)) {
                     return Delivery::Dirty;
                 }
+                if let Some(failure) = self.probe_outage(split.as_ref()).await {
+                    return Delivery::Failed(failure);
+                }
                 history.attempt_begun_ns = self.router.now().boot_ns;
                 let result = match &split {
                     Some(split) => self.run_partitioned(split, request, &mut history).await,
@@ -286,6 +289,13 @@ impl Coordinator {
                 }
             }
         })
+    }
+
+    /// Asks a partition that is known to be down before any lock is taken. Otherwise each command of an outage would
+    /// lock and release its keys in the other partitions.
+    async fn probe_outage(&self, split: Option<&Partitioned>) -> Option<Failure> {
+        let id = split?.partitions().find(|id| self.router.partition(*id).availability.is_down())?;
+        Box::pin(self.router.until_free(&[id], Some(split?.keys_in(id)))).await.err()
     }
 
     /// Chooses how commands on several slots run. Returns true if the cluster is in single-partition mode now, and

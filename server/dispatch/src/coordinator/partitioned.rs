@@ -227,6 +227,10 @@ impl Partitioned {
         self.parts.keys().next().copied().filter(|_| self.parts.len() == 1)
     }
 
+    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.parts.keys().copied()
+    }
+
     pub(crate) fn keys_in(&self, partition: PartitionId) -> &[Bytes] {
         self.parts.get(&partition).map_or(&[], |part| &part.keys)
     }

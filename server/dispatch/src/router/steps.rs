@@ -87,7 +87,8 @@ impl Router {
     /// on any key. An attempt that needs whole partitions begins with this, so that it does not hold the healthy ones
     /// while it waits for another.
     pub(crate) async fn until_free(&self, partitions: &[PartitionId], keys: Option<&[Bytes]>) -> Result<(), Failure> {
-        if partitions.iter().any(|id| self.partition(*id).extent().is_in_transit()) {
+        let all = || partitions.iter().map(|id| self.partition(*id));
+        if all().any(|it| it.extent().is_in_transit()) && !all().any(|it| it.availability.is_down()) {
             self.complete_merge_or_split().await;
         }
         let (mut read, spec) = (BytesMut::new(), if keys.is_some() { &AGE } else { table::by_name("dbsize") });
