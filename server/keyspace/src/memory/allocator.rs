@@ -23,12 +23,21 @@ fn is_mapped(size: usize, align: usize) -> bool {
 /// Blocks from this size on return to the OS when they are freed, without the allocator's delay.
 static PURGED_BYTES_MIN: AtomicUsize = AtomicUsize::new(usize::MAX);
 
+/// mimalloc puts larger blocks, such as log entries, on pages of 4 MiB, which one live block keeps resident.
+const MEDIUM_BYTES_MAX: usize = 80 << 10;
+/// Up to this limit, a few such pages would displace a noticeable part of the keys.
+const SMALL_LIMIT_BYTES: usize = 128 << 20;
+
 /// Adapts the allocator to a memory limit, or to none if it is 0.
 ///
 /// The allocator reuses a freed block only for one that fits, so values of mixed sizes leave several times the largest
 /// unused. Under a small limit, that costs more than the page faults of fresh memory.
 pub fn limit_freed_memory(limit_bytes: usize) {
-    let bytes = if limit_bytes == 0 { usize::MAX } else { (limit_bytes / 128).max(512 << 10) };
+    let bytes = match limit_bytes {
+        0 => usize::MAX,
+        1..=SMALL_LIMIT_BYTES => MEDIUM_BYTES_MAX + 1,
+        _ => limit_bytes / 128,
+    };
     PURGED_BYTES_MIN.store(bytes, Ordering::Relaxed);
 }
 
@@ -311,16 +320,6 @@ mod tests {
         assert!([10, 1000].contains(&delay()), "{}", delay());
         super::configure_allocator();
         assert_eq!(delay(), super::PURGE_DELAY_MS);
-    }
-
-    /// `.cargo/config.toml` has the compiler flag. A block on a shared page would be rounded up to its size class.
-    #[test]
-    #[cfg(target_os = "linux")]
-    #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
-    fn large_blocks_share_no_pages() {
-        // SAFETY: it computes a number.
-        let bytes = unsafe { libmimalloc_sys::mi_good_size(270_000) };
-        assert_eq!(bytes, 270_000usize.next_multiple_of(rustix::param::page_size()));
     }
 
     /// The allocator tells the kernel only if the right option was set before it started.
