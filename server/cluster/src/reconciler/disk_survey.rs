@@ -147,20 +147,23 @@ impl DiskSurvey {
     fn add_disk(&mut self, state: &MetadataState, no: NodeNo, mut positions: Vec<(PartitionId, Position)>) {
         positions
             .retain(|(id, position)| state.partition(*id).is_none_or(|it| Some(position.generation) >= it.emptied));
+        // The first partition takes merged keys from one file, which may be from before the merge.
+        let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
+        let is_whole = |at: &Position| {
+            has_all || at.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition()
+        };
         for (partition, position) in &positions {
             // A sole voter that ended before it had loaded its items still has the last state of the generation before.
             let is_sole = |record: &&PartitionRecord| matches!(record.voters[..], [only] if only.node == no);
             let own = state.partition(*partition).filter(is_sole).filter(|_| position.is_final || position.is_logged);
             let replica = (*partition, no, own.map_or(position.generation, |record| record.generation));
             self.logs.extend((position.is_final || position.is_logged).then_some(replica));
-            self.unbroken.extend((!position.has_gap).then_some(replica));
+            // A state that loses to older ones cannot stand in for an absent disk.
+            self.unbroken.extend((!position.has_gap && is_whole(position)).then_some(replica));
         }
-        // The first partition takes merged keys from one file, which may be from before the merge.
-        let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
         let first_epoch = positions.iter().find(|(id, _)| id.0 == 0).map(|(_, at)| at.map_epoch);
         for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
-            let is_whole =
-                has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
+            let is_whole = is_whole(&position);
             let epoch = state.keys.under_way.then_some(position.map_epoch);
             let has_switched = first_epoch == Some(state.keys.map_epoch)
                 && epoch.is_some_and(|epoch| epoch.is_single_partition() || Some(epoch) == first_epoch);

@@ -51,8 +51,8 @@ pub struct Position {
     /// Whether the WAL has all later changes of the replica, up to its end.
     #[serde(default)]
     pub is_logged: bool,
-    /// Whether the replica installed a snapshot after this checkpoint, or its WAL is damaged or missing. Either way the
-    /// disk lacks some entries that the replica has acknowledged.
+    /// Whether the disk lacks entries that the replica has acknowledged: it installed a snapshot after this checkpoint,
+    /// its WAL is damaged or missing, or a new generation could not apply the end of its log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_gap: bool,
 }

@@ -179,7 +179,7 @@ impl StartupCheckpoint {
                         let is_all = section.raft.is_none_or(|raft| raft.is_all_usable);
                         let position = self.position_now(section, is_all);
                         let applied = section.raft.map_or(position.applied, |raft| raft.usable);
-                        let has_gap = position.has_gap || self.outlived.lock().contains(&section.partition);
+                        let has_gap = position.has_gap || !is_all || self.outlived.lock().contains(&section.partition);
                         (section.partition, Position { applied, has_gap, ..position })
                     };
                     return Some(file.sections().iter().filter(intact).map(offered).collect());

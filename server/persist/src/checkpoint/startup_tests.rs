@@ -1,8 +1,9 @@
 //! Items are found in a checkpoint however keys were spread, and damaged files are put aside.
 
-use super::super::CheckpointWriter;
+use super::super::{CheckpointWriter, RaftPart};
 use super::*;
 use bytes::BytesMut;
+use larder_base::ids::ReplicaId;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_keyspace::{Deadline, HashSeed};
 use larder_protocol::slot_of;
@@ -106,6 +107,22 @@ fn a_merged_partition_is_not_offered_if_the_file_lacks_its_keys() {
         assert_eq!(checkpoint.positions(|work| work()), None);
         let offered = checkpoint.positions(|_| {}).unwrap();
         assert_eq!(Vec::from_iter(offered.iter().map(|(partition, _)| partition.0)), expected);
+    }
+}
+
+#[test]
+fn a_log_whose_end_cannot_be_applied_has_a_gap() {
+    for is_all_usable in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = CheckpointWriter::create(&dir.path().join(FILE_NAME), [1; 20]).unwrap();
+        writer.begin(Section::new(PartitionId(0), Position::default(), 0, KeyspaceShape::FIRST));
+        let part = RaftPart { replica: ReplicaId::unpack(1), usable: (1, 1, 7), is_all_usable, bytes: 0 };
+        writer.raft(part, [BytesMut::from("log")].into_iter()).unwrap();
+        writer.finish().unwrap();
+        let checkpoint = Arc::new(find(dir.path(), [1; 20]));
+        assert_eq!(checkpoint.positions(|work| work()), None);
+        let (_, position) = checkpoint.positions(|_| {}).unwrap()[0];
+        assert_eq!((position.applied, position.has_gap), ((1, 1, 7), !is_all_usable));
     }
 }
 
