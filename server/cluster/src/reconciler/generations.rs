@@ -138,7 +138,8 @@ struct Choice {
     /// `None` if no replica lives, if the only items were discarded, or if a disk has more than all of them.
     survivor: Option<ReplicaId>,
     /// Whether a replica has entries that cannot be used, and that no disk has. Entries that were logged after the
-    /// effects of a lost script cannot be applied on top of those effects.
+    /// effects of a lost script cannot be applied on top of those effects, nor those after a merge or split that the
+    /// replica's node has missed.
     loses_entries: bool,
 }
 
@@ -153,11 +154,14 @@ fn choose_among<N: ReconcilerNode>(
 ) -> Choice {
     let record = &state.partitions[usize::from(partition)];
     let (on_disk, needs_disks) = (disks.furthest(partition, record), needs_disks(&**node, state, record));
-    let choice = choose(statuses, on_disk, needs_disks);
+    let has_switched = disks.has_switched(partition);
+    let reached = if has_switched { state.keys.map_epoch } else { state.keys.settled() };
+    let statuses: Vec<_> = statuses.iter().map(|(replica, status)| (*replica, status.behind(reached))).collect();
+    let choice = choose(&statuses, on_disk, needs_disks);
     // A live replica that may lack writes would serve stale values.
     let is_stale = !saved && state.prefers_empty(record);
-    // One with the same log may lack keys that its sibling on that disk has handed over.
-    let is_overtaken = disks.has_switched(partition) && statuses.iter().all(|(_, it)| Some(it.usable()) <= on_disk);
+    // Its log does not show whether it lacks keys that its sibling on that disk has handed over.
+    let is_overtaken = has_switched && statuses.iter().all(|(_, it)| it.is_merged_away || Some(it.usable()) <= on_disk);
     Choice { survivor: choice.survivor.filter(|_| !(needs_disks && (is_stale || is_overtaken))), ..choice }
 }
 
@@ -267,8 +271,9 @@ fn is_majority(config: &[ReplicaId], replicas: impl Iterator<Item = ReplicaId>) 
 /// The replica with the greatest last entry. It has everything that a majority of any of the memberships has committed,
 /// as long as one replica of that majority is alive.
 fn furthest(statuses: &[(ReplicaId, ReplicaStatus)]) -> Option<ReplicaId> {
-    let last =
-        |one: &&(ReplicaId, ReplicaStatus)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
+    let last = |(id, it): &&(ReplicaId, ReplicaStatus)| {
+        (it.usable(), it.diverged_at.is_none(), it.last, std::cmp::Reverse(*id))
+    };
     let found =
         if planted(Bug::LaggardSurvives) { statuses.iter().min_by_key(last) } else { statuses.iter().max_by_key(last) };
     found.map(|(replica, _)| *replica)

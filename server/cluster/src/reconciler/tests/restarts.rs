@@ -185,13 +185,13 @@ async fn the_disk_with_the_last_writes_wins_during_a_split() {
     }
 }
 
-/// Two nodes have split the first partition and lost power. The third has the same log of the second, but no keys.
+/// Two nodes have split the first partition and lost power. The third has the second's log, or more, but no keys.
 #[tokio::test]
 async fn a_disk_that_has_got_its_keys_back_wins_over_a_live_replica() {
-    for (first_epoch, expected) in [(2, replica(1, 2)), (1, replica(3, 1))] {
+    for (first_epoch, last, expected) in [(2, 70, replica(1, 2)), (2, 71, replica(1, 2)), (1, 70, replica(3, 1))] {
         let mut state = with_restarted(2);
         (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
-        let leader = leader(state, [(NodeNo(3), ReplicaStatus { last: (1, 1, 70), ..ReplicaStatus::default() })]);
+        let leader = leader(state, [(NodeNo(3), ReplicaStatus { is_merged_away: true, ..standing(last, &[]) })]);
         let saved = |(id, epoch)| {
             let map_epoch = PartitionMapEpoch(epoch);
             (PartitionId(id), Position { generation: 1, map_epoch, applied: (1, 1, 70), ..Position::default() })
@@ -201,6 +201,54 @@ async fn a_disk_that_has_got_its_keys_back_wins_over_a_live_replica() {
             begin_partitions(&leader, &leader.state()).await.unwrap();
         }
         assert_eq!(leader.state().partitions[1].voters, [expected]);
+    }
+}
+
+/// Node 3 has got the entry 61 of a split, which its first partition has missed. Then the others were killed.
+#[tokio::test]
+async fn a_replica_that_cannot_apply_a_finished_split_loses_to_a_disk() {
+    let (disk, live) = (replica(1, 2), replica(3, 1));
+    for (on_disk, last, expected, losses) in [(70, 70, disk, 0), (70, 71, disk, 1), (60, 70, live, 1)] {
+        let mut state = with_restarted(2);
+        let map_epoch = PartitionMapEpoch(2);
+        state.keys.map_epoch = map_epoch;
+        let status = ReplicaStatus { pending_epoch: Some((map_epoch, (1, 1, 60))), ..standing(last, &[]) };
+        let leader = leader(state, [(NodeNo(3), status)]);
+        let at =
+            Position { generation: 1, map_epoch, applied: (1, 1, on_disk), is_logged: true, ..Position::default() };
+        leader.saved.lock().insert(NodeNo(1), Some(vec![(PartitionId(0), at), (PartitionId(1), at)]));
+        for _ in 0..2 {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+        }
+        let record = leader.state().partitions[1].clone();
+        assert_eq!((record.voters, record.losses), (vec![expected], losses), "{on_disk}, {last}");
+    }
+}
+
+/// During a split, node 1 has later writes than node 2. It lacks a sibling, so its disk would lose.
+#[tokio::test]
+async fn a_disk_that_is_passed_over_does_not_end_the_wait_for_an_absent_one() {
+    let saved = |id, epoch, index| {
+        let (map_epoch, applied) = (PartitionMapEpoch(epoch), (1, 1, index));
+        (PartitionId(id), Position { generation: 1, map_epoch, applied, ..Position::default() })
+    };
+    for epoch in [1, 2] {
+        let mut state = with_restarted(2);
+        (state.keys.map_epoch, state.keys.under_way) = (PartitionMapEpoch(2), true);
+        let mut leader = leader(state, []);
+        leader.saved.lock().insert(NodeNo(1), Some(vec![saved(0, 2, 80)]));
+        leader.saved.lock().insert(NodeNo(2), Some(vec![saved(0, epoch, 60), saved(1, 1, 70)]));
+        for seconds in [1, 600] {
+            let this = Arc::get_mut(&mut leader).unwrap();
+            (this.has_wal, this.unreachable) = (true, BTreeSet::from([NodeNo(3)]));
+            this.boot_ns = seconds * 1_000_000_000;
+            leader.away.observe(&*leader, &leader.state());
+        }
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        assert_eq!(leader.state().partitions[0].generation, 1, "{epoch}");
+        leader.metadata.0.lock().nodes.get_mut(&NodeNo(3)).unwrap().state = NodeState::Down;
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        assert_eq!(leader.state().partitions[0].generation, 2, "it was removed; {epoch}");
     }
 }
 

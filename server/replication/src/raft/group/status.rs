@@ -4,10 +4,13 @@
 use super::Group;
 use crate::partition::Role;
 use crate::partition::entry::LogId;
+use crate::partition::merge::ordered_epoch;
 use crate::persistence_hooks::raft_state::divergence;
 use crate::persistence_hooks::recorder::progress;
 use larder_base::ids::ReplicaId;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
+use larder_keyspace::Extent;
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
@@ -32,12 +35,26 @@ pub struct ReplicaStatus {
     /// Zeros if it has discarded them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diverged_at: Option<(u64, u64, u64)>,
+    /// The first merge or split in its log that it has not applied, and the entry before. Applying it takes the
+    /// siblings on its node, which may have lagged until their groups ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_epoch: Option<(PartitionMapEpoch, (u64, u64, u64))>,
+    /// Whether its keys are merged into the first partition, and have not come back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_merged_away: bool,
 }
 
 impl ReplicaStatus {
     /// The last entry that a generation would have if it began with this replica.
     pub fn usable(&self) -> (u64, u64, u64) {
         self.diverged_at.unwrap_or(self.last)
+    }
+
+    /// The report without the entries from a merge or split on, if that has `reached` other nodes but not this one.
+    #[must_use]
+    pub fn behind(&self, reached: PartitionMapEpoch) -> Self {
+        let before = self.pending_epoch.filter(|(epoch, _)| *epoch <= reached).map(|(_, before)| before);
+        Self { diverged_at: self.diverged_at.into_iter().chain(before).min(), ..self.clone() }
     }
 
     pub fn has_discarded_items(&self) -> bool {
@@ -58,7 +75,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             configs: configs.iter().map(replicas).collect(),
             leads_on: self.leads() && membership.log_id() == metrics.committed_membership_config.log_id(),
             sealed: self.is_sealed(),
-            diverged_at: None,
+            ..ReplicaStatus::default()
         }
     }
 
@@ -75,10 +92,16 @@ impl<RT: AsyncRuntime> Group<RT> {
         let speculative =
             state.speculative_entry().filter(|_| !state.is_sole_replica() && !planted(Bug::DivergedSurvivorGoesOn));
         let tail = self.log.after(state.applied.map(|id| id.index));
-        let usable =
-            divergence(speculative, &tail).map(|at| tail[..at].last().map(|entry| entry.log_id).or(state.applied));
+        let (applied, shape) = (state.applied, state.keyspace.shape());
         drop(state);
-        ReplicaStatus { diverged_at: usable.map(|id| progress(0, id).1), ..self.standing() }
+        let before = |at: usize| progress(0, tail[..at].last().map(|entry| entry.log_id).or(applied)).1;
+        let pending = |(at, entry)| Some((ordered_epoch(entry).filter(|it| *it > shape.map_epoch)?, before(at)));
+        ReplicaStatus {
+            diverged_at: divergence(speculative, &tail).map(before),
+            pending_epoch: tail.iter().enumerate().find_map(pending),
+            is_merged_away: shape.extent == Extent::Nothing,
+            ..self.standing()
+        }
     }
 
     /// The last entry that this replica could begin a generation with.
