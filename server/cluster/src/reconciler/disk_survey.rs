@@ -14,6 +14,7 @@ use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{MetadataError, MetadataState, PartitionRecord};
 use larder_persist::checkpoint::Position;
+use larder_replication::persistence_hooks::recorder::Progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -41,11 +42,12 @@ struct Offer {
     /// Whether the file has all of the partition's keys.
     is_whole: bool,
     generation: u32,
-    /// Its epoch, during a merge or split.
-    epoch: Option<PartitionMapEpoch>,
-    /// Whether that merge or split has moved its keys on this disk. The log of a partition that has no keys of its own
-    /// does not show that.
+    epoch: PartitionMapEpoch,
+    /// Whether an unfinished merge or split has moved its keys on this disk. The log of a partition that has no keys
+    /// of its own does not show that.
     has_switched: bool,
+    /// The state of the first partition, if that decides which keys it gets: it has missed a finished split.
+    source: Option<(PartitionMapEpoch, Progress)>,
     position: Position,
     node: NodeNo,
 }
@@ -161,13 +163,14 @@ impl DiskSurvey {
             // A state that loses to older ones cannot stand in for an absent disk.
             self.unbroken.extend((!position.has_gap && is_whole(position)).then_some(replica));
         }
-        let first_epoch = positions.iter().find(|(id, _)| id.0 == 0).map(|(_, at)| at.map_epoch);
+        let first = positions.iter().find(|(id, _)| id.0 == 0).map(|(_, at)| (at.map_epoch, at.progress()));
         for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
-            let is_whole = is_whole(&position);
-            let epoch = state.keys.under_way.then_some(position.map_epoch);
-            let has_switched = first_epoch == Some(state.keys.map_epoch)
-                && epoch.is_some_and(|epoch| epoch.is_single_partition() || Some(epoch) == first_epoch);
-            let offer = Offer { is_whole, generation: position.generation, epoch, has_switched, position, node: no };
+            let (is_whole, generation, epoch) = (is_whole(&position), position.generation, position.map_epoch);
+            let has_switched = state.keys.under_way
+                && first.is_some_and(|(first, _)| first == state.keys.map_epoch)
+                && (epoch.is_single_partition() || epoch == state.keys.map_epoch);
+            let source = first.filter(|_| epoch.is_single_partition() && epoch < state.keys.settled());
+            let offer = Offer { is_whole, generation, epoch, has_switched, source, position, node: no };
             let latest = self.latest.entry(partition).or_insert(offer);
             if !planted(Bug::OlderDiskWins) {
                 *latest = (*latest).max(offer);
@@ -224,6 +227,12 @@ impl DiskSurvey {
     /// Whether an unfinished merge or split has moved the partition's keys on the best disk.
     pub(crate) fn has_switched(&self, partition: u16) -> bool {
         self.latest.get(&PartitionId(partition)).is_some_and(|offer| offer.has_switched)
+    }
+
+    /// Whether the partition has got its keys back on the best disk, by a finished split to `epoch`.
+    pub(crate) fn has_split(&self, partition: u16, epoch: PartitionMapEpoch) -> bool {
+        let has_passed = |offer: &Offer| offer.epoch == epoch || offer.source.is_some_and(|(first, _)| first == epoch);
+        !epoch.is_single_partition() && self.latest.get(&PartitionId(partition)).is_some_and(has_passed)
     }
 
     /// The first replica for a partition without voters. `None` if not known yet.

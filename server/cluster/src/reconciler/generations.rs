@@ -156,12 +156,17 @@ fn choose_among<N: ReconcilerNode>(
     let (on_disk, needs_disks) = (disks.furthest(partition, record), needs_disks(&**node, state, record));
     let has_switched = disks.has_switched(partition);
     let reached = if has_switched { state.keys.map_epoch } else { state.keys.settled() };
-    let statuses: Vec<_> = statuses.iter().map(|(replica, status)| (*replica, status.behind(reached))).collect();
+    // The only survivor of two voters has the logs of its siblings, too, so it only lacks the commit index.
+    let may_have_missed = needs_disks || statuses.len() > 1;
+    let usable = |status: &ReplicaStatus| if may_have_missed { status.behind(reached) } else { status.clone() };
+    let statuses: Vec<_> = statuses.iter().map(|(replica, status)| (*replica, usable(status))).collect();
     let choice = choose(&statuses, on_disk, needs_disks);
     // A live replica that may lack writes would serve stale values.
     let is_stale = !saved && state.prefers_empty(record);
     // Its log does not show whether it lacks keys that its sibling on that disk has handed over.
-    let is_overtaken = has_switched && statuses.iter().all(|(_, it)| it.is_merged_away || Some(it.usable()) <= on_disk);
+    let has_keys = has_switched || disks.has_split(partition, reached);
+    let is_overtaken =
+        statuses.iter().all(|(_, it)| has_keys && it.is_merged_away || has_switched && Some(it.usable()) <= on_disk);
     Choice { survivor: choice.survivor.filter(|_| !(needs_disks && (is_stale || is_overtaken))), ..choice }
 }
 

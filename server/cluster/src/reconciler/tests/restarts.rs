@@ -208,21 +208,59 @@ async fn a_disk_that_has_got_its_keys_back_wins_over_a_live_replica() {
 #[tokio::test]
 async fn a_replica_that_cannot_apply_a_finished_split_loses_to_a_disk() {
     let (disk, live) = (replica(1, 2), replica(3, 1));
-    for (on_disk, last, expected, losses) in [(70, 70, disk, 0), (70, 71, disk, 1), (60, 70, live, 1)] {
+    let rows =
+        [((2, 2), 70, 70, disk, 0), ((2, 2), 70, 71, disk, 1), ((2, 1), 60, 70, disk, 1), ((1, 1), 60, 70, live, 1)];
+    for (epochs, on_disk, last, expected, losses) in rows {
         let mut state = with_restarted(2);
         let map_epoch = PartitionMapEpoch(2);
         state.keys.map_epoch = map_epoch;
-        let status = ReplicaStatus { pending_epoch: Some((map_epoch, (1, 1, 60))), ..standing(last, &[]) };
+        let pending_epoch = Some((map_epoch, (1, 1, 60)));
+        let status = ReplicaStatus { pending_epoch, is_merged_away: true, ..standing(last, &[]) };
         let leader = leader(state, [(NodeNo(3), status)]);
-        let at =
-            Position { generation: 1, map_epoch, applied: (1, 1, on_disk), is_logged: true, ..Position::default() };
-        leader.saved.lock().insert(NodeNo(1), Some(vec![(PartitionId(0), at), (PartitionId(1), at)]));
+        let at = Position { generation: 1, applied: (1, 1, on_disk), is_logged: true, ..Position::default() };
+        let saved = |id, epoch| (PartitionId(id), Position { map_epoch: PartitionMapEpoch(epoch), ..at });
+        leader.saved.lock().insert(NodeNo(1), Some(vec![saved(0, epochs.0), saved(1, epochs.1)]));
         for _ in 0..2 {
             begin_partitions(&leader, &leader.state()).await.unwrap();
         }
         let record = leader.state().partitions[1].clone();
-        assert_eq!((record.voters, record.losses), (vec![expected], losses), "{on_disk}, {last}");
+        assert_eq!((record.voters, record.losses), (vec![expected], losses), "{epochs:?}, {on_disk}, {last}");
     }
+}
+
+/// A power cut has undone a split on all disks. The second partition has the same log on each, and node 3 had lagged.
+#[tokio::test]
+async fn merged_keys_come_from_the_disk_with_the_latest_first_partition() {
+    let mut state = with_restarted(3);
+    state.keys.map_epoch = PartitionMapEpoch(2);
+    let leader = leader(state, []);
+    for (no, first) in [(1, 80), (2, 90), (3, 20)] {
+        let at = Position { generation: 1, map_epoch: PartitionMapEpoch(1), ..Position::default() };
+        let saved = |id, index| (PartitionId(id), Position { applied: (1, 1, index), ..at });
+        leader.saved.lock().insert(NodeNo(no), Some(vec![saved(0, first), saved(1, 60)]));
+    }
+    for _ in 0..2 {
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+    }
+    assert!(leader.state().partitions.iter().all(|record| record.voters == [replica(2, 2)]));
+}
+
+#[tokio::test]
+async fn the_survivor_of_two_voters_loses_nothing_by_a_merge_that_it_has_yet_to_apply() {
+    let mut state = running(2, &[1, 2]);
+    let mut apply = |command| state.apply(command).unwrap();
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+    for partition in 0..2 {
+        let voters = vec![replica(1, 1), replica(2, 1)];
+        apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+    }
+    apply(register(1, 2));
+    state.keys.map_epoch = PartitionMapEpoch(1);
+    let status = ReplicaStatus { pending_epoch: Some((state.keys.map_epoch, (1, 1, 60))), ..standing(61, &[]) };
+    let leader = leader(state, [(NodeNo(2), status)]);
+    begin_partitions(&leader, &leader.state()).await.unwrap();
+    let record = leader.state().partitions[0].clone();
+    assert_eq!((record.generation, record.voters, record.losses), (2, vec![replica(2, 1)], 0));
 }
 
 /// During a split, node 1 has later writes than node 2. It lacks a sibling, so its disk would lose.
