@@ -85,7 +85,8 @@ fn freed_ahead(node: &Node, scene: &Scene<'_>) -> usize {
 }
 
 /// Whether leaders take a node that does not compress for smaller than it is. They measure it at their own replicas,
-/// and learn the difference from its reports. These are late if it lags, or if the others `have_just_compressed`.
+/// and learn the difference from its reports. These are late if it lags, or if the others `have_just_compressed`. A
+/// quarantined replica reports no size.
 fn is_underestimated(node: &Node, scene: &Scene<'_>, have_just_compressed: bool) -> bool {
     let compresses = |node: &Node| node.member.budget.compressor.mode() != CompressionMode::No;
     let index = |partition: &Arc<Partition>| partition.last_applied().map(|id| id.index);
@@ -93,7 +94,9 @@ fn is_underestimated(node: &Node, scene: &Scene<'_>, have_just_compressed: bool)
         let mut pairs = node.member.routes.partitions().iter().zip(other.member.routes.partitions().iter());
         pairs.any(|(own, theirs)| index(own).is_some_and(|own| index(theirs) > Some(own + LAG_ENTRIES_MIN)))
     };
-    !compresses(node) && (have_just_compressed || scene.nodes.iter().filter(|other| compresses(other)).any(is_ahead))
+    let is_quarantined = || node.member.routes.partitions().iter().any(|own| own.lock().panic_mark().is_some());
+    let mut compressing = scene.nodes.iter().filter(|other| compresses(other));
+    !compresses(node) && (have_just_compressed || compressing.any(|other| is_ahead(other) || is_quarantined()))
 }
 
 impl Invariant for Memory {
