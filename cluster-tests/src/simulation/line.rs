@@ -13,6 +13,7 @@ use larder_base::ids::NodeNo;
 use larder_keyspace::key_map::KeyMap;
 use larder_replication::partition::{Partition, Role};
 use openraft::AsyncRuntime;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// How many clients wait.
@@ -32,6 +33,7 @@ const TRIES: u32 = 5;
 pub async fn check(cluster: &Cluster) -> Result<(), String> {
     for number in 0..TRIES {
         let queue = format!("line{number}");
+        await_one_key_map(cluster).await;
         let Some(led) = QueueLeader::find(cluster, queue.as_bytes()) else {
             sleep(ms(POLLS.1)).await;
             continue;
@@ -54,6 +56,18 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Waits until all nodes have the same key map. The client of a node that has yet to learn of a migration waits through
+/// a coordinator, which others may overtake.
+async fn await_one_key_map(cluster: &Cluster) {
+    for _ in 0..POLLS.0 {
+        let nodes = cluster.network.nodes();
+        if BTreeSet::from_iter(nodes.iter().map(|node| node.member.routes.key_map_version())).len() <= 1 {
+            return;
+        }
+        sleep(ms(POLLS.1)).await;
+    }
 }
 
 /// The leader's replica of a queue's partition.
