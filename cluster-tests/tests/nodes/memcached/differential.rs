@@ -159,7 +159,8 @@ fn binary_request(rng: &mut StdRng, key: &str) -> (Vec<u8>, bool) {
 #[test]
 fn responses_are_those_of_memcached() {
     let port = free_ports(1)[0];
-    let args = ["-l", "127.0.0.1", "-p", &port.to_string(), "-u", "nobody"];
+    // While its LRU thread refers to an item, memcached's `ma` copies that, and gives the new TTL to the original.
+    let args = ["-l", "127.0.0.1", "-p", &port.to_string(), "-u", "nobody", "-o", "no_lru_maintainer"];
     let _memcached = match Command::new("memcached").args(args).stdin(Stdio::null()).spawn() {
         Ok(child) => Memcached(child),
         Err(error) => return leave_out(&format!("memcached: {error}")),
