@@ -313,7 +313,12 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                     }
                     std::thread::sleep(POLL_PERIOD);
                 }
-                Err(CheckpointObstacle::Busy | CheckpointObstacle::NotHere) => return Ok(None),
+                Err(CheckpointObstacle::Busy) => {
+                    // This checkpoint lacks the replica, and so must not close its gap.
+                    self.wal().filter(|wal| wal.has_gap(id)).inspect(|wal| wal.note_gap(id));
+                    return Ok(None);
+                }
+                Err(CheckpointObstacle::NotHere) => return Ok(None),
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Ensures that every majority of a group's voters includes a replica whose items are on disk.
+//! Delays a change of voters until every majority of them includes a replica whose items are on disk.
 //!
 //! After a replica has installed a snapshot, its WAL entries are useless until its next checkpoint. A write that only
-//! such replicas have acknowledged would not survive a crash of all nodes. So they may be voters, but never a majority.
+//! such replicas have acknowledged would not survive a crash of all nodes. If voters install snapshots later,
+//! `raft::group::held_acks` protects new writes.
 
 use crate::raft::network::{Address, Kind, STATUS_OK};
 use crate::raft::{Group, MembershipError};
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 /// How long a replica may take to answer, and the pause before it is asked again.
 const TIMEOUT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 
 /// Waits until each majority of `target` has a replica whose disk is complete. `added` are the replicas that do not
 /// vote yet. Gives up when `is_outdated` returns true.
@@ -47,7 +48,7 @@ pub(crate) async fn until_on_disks<RT: AsyncRuntime>(
 }
 
 /// Whether the disk of a replica lacks its items. `None` if it does not answer.
-async fn ask_disk<RT: AsyncRuntime>(group: &Group<RT>, to: ReplicaId, is_awaited: bool) -> Option<bool> {
+pub(crate) async fn ask_disk<RT: AsyncRuntime>(group: &Group<RT>, to: ReplicaId, is_awaited: bool) -> Option<bool> {
     if to == group.me {
         return Some(is_unsaved(group, is_awaited));
     }

@@ -41,6 +41,8 @@ pub use throttle::{REPAIR_RATE_FACTOR, SnapshotThrottle};
 #[cfg(test)]
 mod determinism_tests;
 #[cfg(test)]
+mod held_acks_tests;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod waiters_tests;

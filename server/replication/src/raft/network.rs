@@ -8,7 +8,7 @@ use super::Group;
 use super::append_pipeline::Outgoing;
 use super::append_pipeline::{Transport, send_all};
 use super::codec::{Malformed, Reader, WriteMessage};
-use super::group::{GroupHost, discard};
+use super::group::{GroupHost, discard, held_acks};
 use super::in_flight::InFlightWindow;
 use super::log::{MemoryLog, entry_bytes};
 use super::machine::{Machine, Snapshot, SnapshotData};
@@ -21,6 +21,7 @@ use crate::partition::memory::compat::FreeMemory;
 use crate::partition::memory::report::MemoryReport;
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
+use crate::persistence_hooks::durable_quorum::is_unsaved;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, select};
 use futures::stream::BoxStream;
@@ -487,17 +488,24 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             let mut answer = answer?;
             let response = answer.append_response().map_err(unreachable)?;
             self.note_resources(&mut answer).map_err(unreachable)?;
+            // Version 0.4 does not send this, and has to be asked if this replica has a gap.
+            let has_gap = answer.u8().map_or_else(|_| is_unsaved(&group, false), |byte| byte != 0);
             let acked = range.last.filter(|_| response == AppendResponse::Success).map_or(0, |id| id.index);
             let is_spare = group.record_answer(leader, self.address.to, acked);
             if range.prev != range.last {
-                self.is_spare.store(is_spare, Ordering::Relaxed);
+                // The acknowledgement of the other follower may be held.
+                self.is_spare.store(is_spare && !is_unsaved(&group, false), Ordering::Relaxed);
                 if acked > 0 && group.holds_up_purge(acked) {
                     return Err(unreachable("the replica has fallen too far behind, and gets a snapshot").into());
                 }
             }
             // The answer to a heartbeat commits nothing.
-            if acked > 0 && !self.batched && !group.until_holders_have(leader, acked).await {
-                return Err(unreachable("the leadership has ended").into());
+            if acked > 0 && !self.batched {
+                // Boxed, since the future of every request is allocated.
+                let leads = !has_gap || Box::pin(held_acks::until_recoverable(&group, self.address.to, acked)).await;
+                if !leads || !group.until_holders_have(leader, acked).await {
+                    return Err(unreachable("the leadership has ended").into());
+                }
             }
             Ok(response)
         };

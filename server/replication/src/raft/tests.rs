@@ -91,7 +91,7 @@ pub(super) fn replica(node: u32, incarnation: u32) -> ReplicaId {
     ReplicaId { node: NodeNo(node), incarnation: Incarnation(incarnation) }
 }
 
-fn host(wire: &Arc<Wire>, partition: &Arc<Partition>) -> Arc<GroupHost> {
+pub(super) fn host(wire: &Arc<Wire>, partition: &Arc<Partition>) -> Arc<GroupHost> {
     let budget = MemoryBudget::new(&PartitionTable::new(std::slice::from_ref(partition)));
     // A limit so high that nothing is evicted. Without one, followers would not be notified of reads.
     budget.set_limit_bytes(1 << 40);

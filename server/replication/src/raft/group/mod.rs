@@ -9,6 +9,7 @@
 
 mod compaction;
 pub(super) mod discard;
+pub(super) mod held_acks;
 mod members;
 mod quarantine;
 mod read_grants;
@@ -468,7 +469,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(())
     }
 
-    /// Appends a leader's entries, and reports this node's memory and disk space with the acknowledgement.
+    /// Appends a leader's entries, and reports this node's memory, disk space and WAL gap with the acknowledgement.
     async fn receive_entries(
         &self,
         from: ReplicaId,
@@ -514,6 +515,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer.put_u8(self.host.budget.awaits_compression().into());
         answer.put_u8(self.host.budget.is_exhausted(self.host.env.boot_ns).into());
         MemoryReport::write(self.host.budget.report_to(from.node, (self.host.env.boot_ns)()).as_ref(), answer);
+        answer.put_u8(durable_quorum::is_unsaved(self, false).into());
         Ok(())
     }
 
@@ -528,9 +530,9 @@ impl<RT: AsyncRuntime> Group<RT> {
         let last = snapshot.meta.last_log_id;
         self.resync.set_replaced(true);
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
-        self.resync.set_replaced(false);
         // Record the gap only now, so that any later checkpoint has the new items.
         self.log.skip_to(last);
+        self.resync.set_replaced(false);
         // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing
         // of it.
         self.log.until_written::<RT>().await.map_err(|_| None)?;

@@ -22,6 +22,7 @@ use crate::partition::Partition;
 use crate::partition::entry::{LeaderId, Mutations};
 use crate::partition::proposals::Proposals;
 use crate::partition::speculation::SpeculationOutcome;
+use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use crate::persistence_hooks::write_gate;
 use admission::{Admission, Proposal};
 use decisions::{Flow, FollowUp, Pause, SpeculativeProposal, next_tick};
@@ -40,6 +41,8 @@ const IDLE_TURN_NS: u64 = 5_000;
 const POLL_PERIOD: Duration = Duration::from_millis(2);
 /// How long lazy sub-batches wait for another one, while an entry could leave.
 const LINGER: Duration = Duration::from_millis(1);
+/// Twice the interval at which a checkpoint polls a busy replica.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Proposes what arrives in `inbox` for the group `raft`.
 pub(super) struct Proposer<RT: AsyncRuntime> {
@@ -126,7 +129,10 @@ impl<RT: AsyncRuntime> Proposer<RT> {
                     self.propose_again(speculated).await;
                     return Flow::Continue;
                 }
-                FollowUp::CheckCommit if self.is_committed(speculated).await => state.speculated = None,
+                FollowUp::CheckCommit if self.is_committed(speculated).await => {
+                    state.speculated = None;
+                    self.yield_to_checkpoint().await;
+                }
                 FollowUp::CheckCommit => {
                     state.admission.retry(Pause::Poll);
                     return Flow::EndRound;
@@ -208,6 +214,17 @@ impl<RT: AsyncRuntime> Proposer<RT> {
             speculated.note_uncommitted(last == applied);
         }
         is_committed
+    }
+
+    /// Pauses between two speculative entries for a checkpoint that has to close a WAL gap. It cannot begin during one,
+    /// and their commits may be waiting for it.
+    async fn yield_to_checkpoint(&self) {
+        if self.partition.is_reader_requested(ReaderPurpose::Saving)
+            && self.host.wal.get().is_some_and(|wal| wal.has_gaps())
+            && !self.partition.has_open_reader()
+        {
+            RT::sleep(CHECKPOINT_PAUSE).await;
+        }
     }
 
     async fn append(&self, mutations: Arc<Mutations>, responder: SubBatchResponder, leader: LeaderId) {
