@@ -8,6 +8,7 @@ use crate::partition::{Role, SubBatchOutcome};
 use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::ids::PartitionId;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_persist::wal::{SyncMode, Wal};
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -92,4 +93,20 @@ async fn one_replica_without_a_gap_is_enough() {
         replicas.write().await;
         replicas.stop().await;
     }
+}
+
+/// A checkpoint waits for the end of a split, and that for this commit.
+#[tokio::test]
+async fn a_replica_that_cannot_be_checkpointed_commits_after_a_timeout() {
+    let replicas = Replicas::start().await;
+    replicas.cut_off(2);
+    [0, 1].into_iter().for_each(|at| replicas.wal(at).note_gap(PARTITION));
+    let leader = replicas.groups[0].partition();
+    leader.lock().keyspace.close(PartitionMapEpoch(1));
+    let before = leader.last_applied();
+    while leader.last_applied() == before {
+        propose(leader, &["set", "k", "v"]).await;
+    }
+    assert!(replicas.wal(0).until_checkpoint_requested().now_or_never().is_some(), "it was held at first");
+    replicas.stop().await;
 }
