@@ -65,6 +65,13 @@ impl Assignment {
         !self.is_forfeited && (self.target.contains(&self.replica.node) || self.may_vote())
     }
 
+    /// Whether this node has no replica, and none is to be expected. A partition that has lost its majority may begin
+    /// its next generation from the disk of any former voter, wherever it should go afterwards.
+    pub fn has_left(&self) -> bool {
+        let may_begin_here = self.is_lost && self.voters.iter().any(|voter| voter.node == self.replica.node);
+        !self.is_wanted() && (self.is_forfeited || !may_begin_here)
+    }
+
     /// Returns the assignments of all partitions for the incarnation `me`, which must be registered in `state`.
     pub fn all(state: &MetadataState, me: ReplicaId) -> impl Iterator<Item = (PartitionId, Self)> {
         state.partitions.iter().enumerate().map(move |(index, record)| {

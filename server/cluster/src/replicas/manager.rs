@@ -219,7 +219,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let (partition, level) = (self.partition(id), assignment.level);
         partition.set_rebuilding(assignment.is_rebuilding);
         partition.is_new.store(assignment.is_new, atomic::Ordering::Relaxed);
-        partition.is_unassigned.store(!assignment.is_wanted(), atomic::Ordering::Relaxed);
+        partition.is_unassigned.store(assignment.has_left(), atomic::Ordering::Relaxed);
         if self.slots[id.index()].level.swap(level.0, atomic::Ordering::Relaxed) != level.0 {
             partition.run_or_defer(move |state| {
                 state.level = level;

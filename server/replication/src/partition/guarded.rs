@@ -74,7 +74,7 @@ pub struct Partition {
     rebuilding: AtomicBool,
     /// Whether it was just added, and has no keys yet.
     pub is_new: AtomicBool,
-    /// Whether the metadata group wants no replica of it on this node.
+    /// Whether the metadata group wants no replica of it on this node, nor may begin a generation here.
     pub is_unassigned: AtomicBool,
     /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
     pub(crate) reader_requested: [AtomicBool; 2],

@@ -170,6 +170,16 @@ mod tests {
         }
     }
 
+    /// The first partition gives up a merge once a sibling has left.
+    #[test]
+    fn a_partition_that_may_restart_from_this_disk_has_not_left() {
+        let moved = Assignment { voters: vec![EARLIER], target: vec![NodeNo(2)], ..assigned(ME, &[]) };
+        let lost = Assignment { is_lost: true, ..moved.clone() };
+        assert!(moved.has_left() && !lost.has_left() && !assigned(ME, &[]).has_left());
+        assert!(Assignment { is_forfeited: true, ..lost.clone() }.has_left());
+        assert!(Assignment { voters: vec![id(3, 1)], ..lost }.has_left());
+    }
+
     /// A row without a disk state is one that must not read the disk.
     #[test]
     fn every_state_has_its_plan() {
