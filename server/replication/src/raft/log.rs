@@ -151,6 +151,10 @@ impl MemoryLog {
         }
     }
 
+    pub(super) fn recorder(&self) -> Option<&Recorder> {
+        self.inner.recorder.as_ref()
+    }
+
     /// Records the commit id in the WAL, so that a replay holds few entries back.
     pub(super) fn record_commit(&self) {
         let Some(recorder) = &self.inner.recorder else { return };

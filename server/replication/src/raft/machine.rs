@@ -6,9 +6,11 @@
 use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership};
+use crate::partition::merge::ordered_epoch;
 use crate::partition::quarantine::{Respond, WithheldReplies};
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry, export};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
+use crate::persistence_hooks::recorder::Recorder;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock::{self, Tick, UnixMs};
 use larder_base::planted::{Bug, planted};
@@ -44,12 +46,13 @@ pub struct Machine {
     /// Held by all clones: shows when openraft has dropped the last one.
     alive: Arc<()>,
     pub(super) resync: Arc<Resync>,
+    recorder: Option<Recorder>,
 }
 
 impl Machine {
     /// The state machine that applies to `partition`.
-    pub fn new(partition: Arc<Partition>, tick: fn() -> Tick) -> Self {
-        Self { partition, tick, alive: Arc::default(), resync: Arc::default() }
+    pub fn new(partition: Arc<Partition>, tick: fn() -> Tick, recorder: Option<Recorder>) -> Self {
+        Self { partition, tick, alive: Arc::default(), resync: Arc::default(), recorder }
     }
 
     pub(super) fn partition(&self) -> &Arc<Partition> {
@@ -112,6 +115,11 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             if planted(Bug::DeadlineByOwnClock) {
                 let mut state = self.partition.lock();
                 state.clock = state.clock.max(clock::ms_of((self.tick)()));
+            }
+            // A replay holds back entries that may be uncommitted. A solo sibling has no such entries, and could not
+            // repeat its part of a merge or split without this one.
+            if let Some(recorder) = self.recorder.as_ref().filter(|_| ordered_epoch(&entry).is_some()) {
+                recorder.commit(entry.log_id);
             }
             let applied = match self.partition.apply_in_order(&entry, responder.is_some()).await {
                 Err(BatchError::OtherItems) => Box::pin(self.resync(&entry)).await,

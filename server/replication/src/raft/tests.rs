@@ -458,7 +458,7 @@ async fn a_new_generation_takes_snapshots_after_a_resync() {
     let group = start(&Arc::default(), replica(1, 1), survivor, Start::Alone).await;
     apply(&group, &["set", "key", "1"]).await;
     let applied = group.partition().last_applied();
-    let mut machine = machine::Machine::new(Arc::clone(group.partition()), Env::default().tick);
+    let mut machine = machine::Machine::new(Arc::clone(group.partition()), Env::default().tick, None);
     let snapshot = RaftSnapshotBuilder::<types::GroupTypes>::build_snapshot(&mut machine).await;
     assert!(applied.is_some() && snapshot.unwrap().meta.last_log_id >= applied);
     group.stop().await;

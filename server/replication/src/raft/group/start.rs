@@ -52,7 +52,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         partition.announced_index.store(0, Ordering::Release);
         partition.applied_index.store(0, Ordering::Release);
         let requests = super::read_requests::Requests::new((host.env.boot_ns)());
-        let machine = Machine::new(Arc::clone(&partition), host.env.tick);
+        let machine = Machine::new(Arc::clone(&partition), host.env.tick, log.recorder().cloned());
         let (life, resync) = (machine.life(), Arc::clone(&machine.resync));
         let network = Network::<RT>::new(Arc::clone(&host), Arc::clone(&partition), log.clone(), generation, me);
         let own = Arc::clone(&network.group);
