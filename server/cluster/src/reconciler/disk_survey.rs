@@ -71,8 +71,9 @@ pub(crate) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, re
         && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
 }
 
-/// Whether a majority of the current and of the planned voters still has everything it acknowledged: in memory, or on a
-/// disk listed in `disks`.
+/// Whether a majority of the current voters still has everything it acknowledged: in memory, or on a disk listed in
+/// `disks`. Of the planned voters half is enough, which includes one of each of their majorities. Half of the current
+/// ones is not: the next generation may begin on any of their nodes.
 fn has_majority<N: ReconcilerNode>(
     node: &N,
     state: &MetadataState,
@@ -84,8 +85,9 @@ fn has_majority<N: ReconcilerNode>(
         true => disks.contains(&(PartitionId(partition), replica.node, record.generation)),
         false => is_here(node, replica.node),
     };
-    let has_most = |voters: &Vec<ReplicaId>| voters.iter().filter(has_all).count() > voters.len() / 2;
-    has_most(&record.voters) && record.planned.as_ref().is_none_or(has_most)
+    let complete = |voters: &[ReplicaId]| voters.iter().filter(has_all).count();
+    2 * complete(&record.voters) > record.voters.len()
+        && record.planned.as_ref().is_none_or(|planned| 2 * complete(planned) >= planned.len())
 }
 
 /// Whether a state on disk is from after the last change of the partition's voters.

@@ -84,6 +84,31 @@ async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
     }
 }
 
+/// The only replica was about to get a second one, which has nothing on its disk. Each write needed the first.
+#[tokio::test]
+async fn one_complete_disk_of_two_has_every_write() {
+    for (complete, losses) in [(1, 0), (2, 1)] {
+        let mut state = running(2, &[1, 2]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let (membership, voters) = (FIRST_MEMBERSHIP, vec![replica(1, 1), replica(2, 1)]);
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership, voters: voters[..1].to_vec() });
+        apply(Command::PlanVoters { partition: 0, generation: 1, expected: membership, voters });
+        apply(register(1, 2));
+        apply(register(2, 2));
+        let mut leader = leader(state, []);
+        Arc::get_mut(&mut leader).unwrap().has_wal = true;
+        for no in [1, 2] {
+            let position = Position { generation: 1, applied: (1, 1, 70), is_logged: true, ..Position::default() };
+            let positions = Vec::from_iter((no == complete).then_some((PartitionId(0), position)));
+            leader.saved.lock().insert(NodeNo(no), Some(positions));
+        }
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        let record = leader.state().partitions[0].clone();
+        assert_eq!((record.generation, record.losses), (2, losses), "{complete}");
+    }
+}
+
 /// Two nodes of three have crashed. What they alone had acknowledged is on their disks.
 #[tokio::test]
 async fn a_disk_goes_before_a_living_replica_that_has_less() {
