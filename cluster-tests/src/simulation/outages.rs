@@ -9,6 +9,7 @@ use super::faults::{crash, record_fault};
 use super::invariants::partition_of;
 use super::network::below;
 use super::node::Node;
+use super::protected;
 use super::restarts::shut_down;
 use super::runtime::{Pid, current, ms, sleep, spawn_on};
 use crate::process::Value;
@@ -31,7 +32,7 @@ const FAILOVER_MS: u64 = 1_500;
 const OUTAGE_MS: u64 = 6_000;
 
 /// Kills one node of three. A write to any partition, sent to either of the others at that moment, must be acknowledged
-/// within the failover time.
+/// within the failover time, unless memory is full of keys that may not be evicted.
 pub(super) async fn failover(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     let (state, killed_ns) = (cluster.metadata.latest_state(), current().now_ns());
     let keys = (0..200).map(|number| format!("failover{number}"));
@@ -44,7 +45,11 @@ pub(super) async fn failover(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
         let set = vec!["SET".into(), key.clone(), "1".into()];
         let (reply, _, returned_ns) = ask_words(cluster, &mut line, &[set], OUTAGE_MS).await;
         let took_ms = (returned_ns - killed_ns).div_ceil(1_000_000);
-        if took_ms > FAILOVER_MS || !matches!(reply.as_deref(), Some([Value::Simple(_)])) {
+        let is_right = match reply.as_deref() {
+            Some([Value::Error(error)]) => error.starts_with("OOM") && protected::lacks_victims(cluster),
+            reply => matches!(reply, Some([Value::Simple(_)])),
+        };
+        if took_ms > FAILOVER_MS || !is_right {
             let what = format!("{took_ms} ms after node {no} was killed, SET {key} is answered {reply:?}");
             cluster.network.judge.report("a failover takes at most 1.5 s", what);
         }

@@ -8,7 +8,7 @@ use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::Value;
 use bytes::Bytes;
 use larder_keyspace::{EvictionGroup, EvictionPolicy};
-use larder_replication::partition::Role;
+use larder_replication::partition::{Partition, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -71,6 +71,19 @@ pub async fn fill(cluster: Arc<Cluster>, mut stream: Stream) {
         let value = stream.random_value(10_000);
         ask(&cluster, &mut open, &[&[b"SET", key.as_bytes(), &value, b"EX", b"99999999"]], 1000).await;
     }
+}
+
+/// Whether the replicas of some node have only keys that may not be evicted.
+pub fn lacks_victims(cluster: &Cluster) -> bool {
+    let has_none = |partition: &Arc<Partition>| {
+        let mut is_found = false;
+        partition.lock().keyspace.victims_of(EvictionGroup::Under(EvictionPolicy::VolatileLru), &mut |_| {
+            is_found = true;
+            false
+        });
+        !is_found
+    };
+    cluster.network.nodes().iter().any(|node| node.member.routes.partitions().iter().all(has_none))
 }
 
 /// Takes a waiting key that its leader would evict next, so that BLESS races with EVICT.
