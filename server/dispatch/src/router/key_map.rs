@@ -10,11 +10,11 @@ use larder_base::map_epoch::{KeyOrder, PartitionMapEpoch};
 use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::merge::MERGE_OR_SPLIT;
-use larder_engine::internal::migration::GET_MAP;
+use larder_engine::internal::migration::{GET_MAP, needs_repair};
 use larder_engine::internal::transaction::claims;
 use larder_engine::internal::transaction::reads::string_of;
-use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Ownership};
+use larder_keyspace::{Keyspace, Scope};
 use larder_protocol::Args;
 use larder_replication::partition::Partition;
 use std::sync::Arc;
@@ -67,6 +67,16 @@ impl Router {
     pub async fn has_migrated(&self, partition: PartitionId, batch: &[u8]) -> bool {
         let is_elsewhere = |map| claims::is_misrouted(Some(&Ownership { partition, map }), batch);
         is_elsewhere(self.routes.sharded_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
+    }
+
+    /// Whether a partition has lost the migration that took a batch's keys away, as far as this node knows. Its repair
+    /// would drop what the batch writes.
+    #[inline]
+    pub(super) fn has_lost_migration(&self, partition: PartitionId, items: &Keyspace, batch: &EncodedBatch) -> bool {
+        self.routes.key_map_version() > items.ownership().map_or(0, |own| own.map.version) && {
+            let later = Ownership { partition, map: self.routes.sharded_map() };
+            needs_repair(items, &later) && claims::is_misrouted(Some(&later), &batch.bytes)
+        }
     }
 
     /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.

@@ -168,12 +168,26 @@ impl Router {
         if !guard.keyspace.serves(batch.scope()) {
             return Submission::refused(Refusal::NotLeader(None));
         }
+        if batch.writes && batch.keyed && self.has_lost_migration(partition.id(), &guard.keyspace, batch) {
+            return Submission::refused(Refusal::Misrouted);
+        }
         if let Some(cost) = local_cost {
             return self.run_locally(partition, guard, batch, cost, now);
         }
         if partition.availability.is_down() {
             return Submission::refused(Refusal::NotLeader(None));
         }
+        Self::submit(partition, guard, batch, watched)
+    }
+
+    /// Hands a batch to the partition's proposer.
+    #[inline]
+    fn submit(
+        partition: &Partition,
+        guard: PartitionGuard<'_>,
+        batch: &EncodedBatch,
+        watched: Option<&WatchedKeys>,
+    ) -> Submission {
         let propose = if guard.may_apply_lazily(&batch.bytes) { Partition::propose_lazily } else { Partition::propose };
         drop(guard);
         let (done, outcome) = oneshot::channel();
