@@ -42,7 +42,7 @@ pub use failover::every_slot_writable;
 pub use late::late;
 pub use left_out::leave_out;
 pub use load::{Load, Problem, Report};
-pub use netns::{Network, NoNetwork};
+pub use netns::{Network, NoNetwork, freeze_interfaces};
 pub use node::{Node, NodeOptions, NodeSite, run_larder};
 pub use observe::View;
 pub use permit::Permit;

@@ -16,12 +16,22 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 /// The beginning of all namespaces' names; the id of the process that made them follows.
 const PREFIX: &str = "larder-";
 /// Last byte of the tests' own address in the network.
 const TESTS: u8 = 254;
+
+/// Each network holds this for reading.
+static INTERFACES: RwLock<()> = RwLock::new(());
+
+/// Waits until this process has no [`Network`], and keeps it from making one until the result is dropped. Chromium
+/// aborts its requests, even on loopback, when an address of the machine changes.
+pub fn freeze_interfaces() -> RwLockWriteGuard<'static, ()> {
+    INTERFACES.write().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Why there is no network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +50,7 @@ pub struct Network {
     /// The first three bytes of its addresses: `10.N.M`.
     subnet: [u8; 3],
     nodes: usize,
+    _interfaces: RwLockReadGuard<'static, ()>,
 }
 
 impl Network {
@@ -55,9 +66,10 @@ impl Network {
         for tool in [&["ip", "-Version"][..], &["tc", "-Version"], &["iptables", "--version"]] {
             run(tool).map_err(NoNetwork::Missing)?;
         }
+        let _interfaces = INTERFACES.read().unwrap_or_else(PoisonError::into_inner);
         sweep();
         let name = format!("{PREFIX}{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::Relaxed));
-        let network = Self { subnet: free_subnet(), name, nodes };
+        let network = Self { subnet: free_subnet(), name, nodes, _interfaces };
         let hub = network.hub();
         run(&["ip", "netns", "add", &hub]).map_err(NoNetwork::NotAllowed)?;
         network.build().map_err(NoNetwork::NotAllowed)?;

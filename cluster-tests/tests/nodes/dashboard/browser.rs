@@ -1,9 +1,10 @@
 //! Drives headless Chromium through the pipe of its DevTools protocol.
 
-use cluster_tests::process::{Node, leave_out, wait_until};
+use cluster_tests::process::{Node, freeze_interfaces, leave_out, wait_until};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
+use std::sync::RwLockWriteGuard;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ pub struct Browser {
     /// Uncaught exceptions, and violations of the Content-Security-Policy.
     problems: Vec<Value>,
     _profile: tempfile::TempDir,
+    _interfaces: RwLockWriteGuard<'static, ()>,
 }
 
 impl Browser {
@@ -26,7 +28,7 @@ impl Browser {
             leave_out("there is no chromium");
             return None;
         }
-        let profile = tempfile::tempdir().unwrap();
+        let (_interfaces, profile) = (freeze_interfaces(), tempfile::tempdir().unwrap());
         // It reads from descriptor 3, writes to 4, and exits when they close.
         let mut process = Command::new("sh")
             .args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "sh", "--remote-debugging-pipe"])
@@ -42,7 +44,8 @@ impl Browser {
             let mut parsed = output.split(0).map_while(|message| serde_json::from_slice(&message.ok()?).ok());
             let _ = parsed.try_for_each(|message| sender.send(message));
         });
-        let mut browser = Self { process, messages, last_id: 0, session: None, problems: vec![], _profile: profile };
+        let mut browser =
+            Self { process, messages, last_id: 0, session: None, problems: vec![], _profile: profile, _interfaces };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
         let attached =
             browser.call("Target.attachToTarget", json!({ "targetId": target["targetId"], "flatten": true }));
