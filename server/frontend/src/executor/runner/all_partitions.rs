@@ -114,6 +114,10 @@ impl Runner {
         if self.cached.map.is_single {
             return Ok(self.dispatcher.routes.key_map());
         }
+        self.fetch_key_map().await
+    }
+
+    async fn fetch_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
         let map = self.dispatcher.router.current_key_map().await;
         self.read_clocks();
         map.map_err(|failure| self.dispatcher.router.rejection(failure, 0))
@@ -251,9 +255,12 @@ impl Runner {
     async fn last_cursor(&mut self, port: PortKind, cursor: ScanCursor, end: PartitionId) -> Result<u64, Rejection> {
         /// Keeps a client from spinning while it waits for the end of a migration.
         const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+        let has_plan = self.dispatcher.routes.metadata().is_some_and(|metadata| metadata.state().plan.is_some());
         let map = match port {
             // The scan of a node does not depend on partitions elsewhere.
             PortKind::Cluster | PortKind::Replica => self.dispatcher.routes.key_map(),
+            // This node may have learned of a merge before the migration that preceded it.
+            _ if has_plan => self.fetch_key_map().await?,
             _ => self.current_key_map().await?,
         };
         let initial = map.layout.slots.initial;
