@@ -225,7 +225,7 @@ fn lazy_freeing(connect: Connect<'_>) -> Vec<String> {
     let mut client = connect();
     let members: Vec<String> = (0..1000).map(|member| format!("m{member}")).collect();
     let large = format!("SET a 1|UNLINK a|SADD s {}|UNLINK s", members.join(" "));
-    let count = |(lines, total): (&str, i64)| {
+    let mut count = |(lines, total): (&str, i64)| {
         client.ask("CONFIG RESETSTAT");
         let before = info(&mut client, "lazyfreed_objects");
         ask_all(&mut client, lines);
@@ -233,6 +233,8 @@ fn lazy_freeing(connect: Connect<'_>) -> Vec<String> {
         until("nothing is pending", || info(&mut client, "lazyfree_pending_objects") == 0);
         format!("{before}, then {}", info(&mut client, "lazyfreed_objects"))
     };
+    // A follower may not have applied the flush before this scenario yet. It has once it has freed these keys.
+    count((&format!("MSET {}|FLUSHALL ASYNC", members.join(" ")), 500));
     [(&large[..], 1), ("MSET a 1 b 2 c 3|FLUSHALL ASYNC", 3), ("MSET a 1 b 2|FLUSHDB ASYNC", 2)].map(count).to_vec()
 }
 
