@@ -182,10 +182,13 @@ async fn until<T>(limit: Duration, found: impl Fn() -> Option<T>) -> Option<T> {
 /// Resolves when the `healthy` nodes have lost too much data, or any node holds too much memory.
 async fn watch(cluster: &Cluster, healthy: &[Arc<Node>]) -> String {
     let data = || healthy.iter().flat_map(|it| it.member.routes.partitions().iter()).map(|it| it.memory_bytes()).sum();
-    let before: usize = data();
+    // A dictionary takes an eighth of so small a limit, and all replicas make room for the fullest node.
+    let dictionaries = || cluster.network.nodes().iter().map(|it| it.member.budget.compressor.memory_bytes()).max();
+    let (before, trained_before, mut trained): (usize, _, _) = (data(), dictionaries().unwrap_or(0), 0);
     loop {
         sleep(2 * POLL_PERIOD).await;
-        if data() < before / 100 * 85 {
+        trained = trained.max(dictionaries().unwrap_or(0).saturating_sub(trained_before));
+        if data() + healthy.len() * trained < before / 100 * 85 {
             return format!("the data of the other nodes has shrunk from {before} to {} bytes", data());
         }
         for node in cluster.network.nodes() {
