@@ -4,6 +4,9 @@
 //! replies with a token that stays the same as long as it has lost no report. All caches are flushed if the tokens
 //! differ from the last round, a link was established or lost, the poll took longer than a lease, or a partition has a
 //! new leader. An unresponsive peer is ignored after a second, provided that it leads no partition.
+//!
+//! A node that has lost contact with a peer still serves reads until its leader leases and read leases end, and will
+//! not hear of later changes to those keys. So while a peer is missing, a second flush follows the end of the leases.
 
 use crate::bus::peers::BusPeer;
 use crate::bus::request::PeerRequest;
@@ -22,6 +25,8 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_millis(100);
 /// If a round takes longer, changes may have been missed.
 const LEASE: Duration = Duration::from_millis(500);
+/// How long a node may serve reads after it has lost contact with the other replicas, rounded up.
+const READS_AFTER_CUT: Duration = Duration::from_millis(500);
 /// Longest time that a client may cache a value whose change was missed. The change may be missed just after a round
 /// starts, which takes up to a lease to succeed. The next round starts a period later and takes up to a lease to fail.
 pub const STALE_MAX: Duration = LEASE.saturating_mul(2).saturating_add(PERIOD);
@@ -94,6 +99,22 @@ fn may_have_missed(before: Option<&RoundState>, now: Option<&RoundState>) -> boo
     before.tokens != now.tokens || has_new_link || before.leaders != now.leaders
 }
 
+/// The flush that follows the end of the leases that a node held when it lost contact with a peer.
+#[derive(Default)]
+struct SecondFlush {
+    due: Option<Duration>,
+}
+
+impl SecondFlush {
+    /// Whether to flush after a round that ended at `now`. It `is_new` unless it continued the round before it.
+    fn is_due(&mut self, now: Duration, is_new: bool, lacks_peer: bool) -> bool {
+        if is_new {
+            self.due = lacks_peer.then_some(now + READS_AFTER_CUT);
+        }
+        self.due.take_if(|due| *due <= now).is_some()
+    }
+}
+
 /// Runs the watchdog until the node shuts down.
 pub async fn run(node: Weak<dyn NodePort>) {
     while let Some(tracking) = node.upgrade().map(|node| Arc::clone(&node.clients().tracking)) {
@@ -108,19 +129,25 @@ pub async fn run(node: Weak<dyn NodePort>) {
 /// Polls until no client uses tracking any more.
 async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
     let mut last: Option<(Option<RoundState>, Duration)> = None;
+    let mut second_flush = SecondFlush::default();
     while let Some(here) = node.upgrade().filter(|node| node.clients().tracking.any()) {
         let (env, clients) = (here.env(), here.clients());
         let round = poll_round(&here).await;
         let now = Duration::from_nanos((env.boot_ns)());
-        let is_broken = last
-            .is_some_and(|(before, at)| may_have_missed(before.as_ref(), round.as_ref()) || now - at > PERIOD + LEASE);
+        let has_responded = |node: NodeNo| round.as_ref().is_some_and(|round| has_answered(&round.tokens, node));
+        let has_gap = last
+            .as_ref()
+            .map(|(before, at)| may_have_missed(before.as_ref(), round.as_ref()) || now - *at > PERIOD + LEASE);
+        let topology = here.topology();
+        let is_member = |node| topology.node(node).is_some_and(|node| node.state != NodeState::Left);
+        let is_missing = |node| !has_responded(node) && is_member(node);
+        let lacks_peer = topology.nodes.iter().any(|node| node.no != topology.me && is_missing(node.no));
+        let is_broken = second_flush.is_due(now, has_gap != Some(false), lacks_peer) || has_gap == Some(true);
         if is_broken && !planted(Bug::MissedChangesAreIgnored) {
             clients.tracking.forget_all(clients);
         }
         clients.tracking.trim(clients, here.settings().live().tracked_keys_max());
-        let has_responded = |node: NodeNo| round.as_ref().is_some_and(|round| has_answered(&round.tokens, node));
-        let is_member = |node| here.topology().node(node).is_some_and(|node| node.state != NodeState::Left);
-        clients.tracking.warn_targets(|node| is_broken || !has_responded(node) && is_member(node));
+        clients.tracking.warn_targets(|node| is_broken || is_missing(node));
         last = Some((round, now));
         drop(here);
         (env.sleep)(PERIOD).await;
@@ -148,5 +175,20 @@ mod tests {
         assert!(lacks(round(&["a", "b", "c"], 1, 1)), "a node was readable before it reported changes");
         assert!(lacks(round(&["a", "b"], 3, 1)), "a link was lost and made again");
         assert!(lacks(round(&["a", "b"], 1, 2)), "another replica leads");
+    }
+
+    #[test]
+    fn a_second_flush_follows_the_leases_while_a_peer_is_missing() {
+        // The times of the flushes in 20 rounds, of which those in `new` do not continue the one before.
+        let flushes = |new: &[u32], missing: std::ops::Range<u32>| {
+            let mut flush = SecondFlush::default();
+            let is_due = |round: &u32| flush.is_due(PERIOD * *round, new.contains(round), missing.contains(round));
+            (0..20).filter(is_due).collect::<Vec<_>>()
+        };
+        assert_eq!(flushes(&[0, 3], 3..20), [8], "once");
+        assert_eq!(flushes(&[0], 0..20), [5], "tracking began after the cut");
+        assert_eq!(flushes(&[0, 3, 6], 3..20), [11], "another peer was lost");
+        assert_eq!(flushes(&[0, 3, 6], 3..6), [0; 0], "the peer is back");
+        assert_eq!(flushes(&[0, 3], 0..0), [0; 0], "only the leader has changed");
     }
 }
