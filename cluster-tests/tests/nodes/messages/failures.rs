@@ -4,7 +4,8 @@ use super::commits::merge;
 use super::{LIMIT, TIMEOUT, next, subscribe};
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use rustix::process::Signal;
-use std::net::SocketAddr;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 fn cluster_client(cluster: &Cluster, node: usize) -> Client {
@@ -38,6 +39,20 @@ fn a_follower_that_hangs_is_left_out() {
         if flushed.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err(flushed.elapsed().as_millis()) }
     });
     cluster[frozen].signal(Signal::CONT);
+}
+
+#[test]
+fn a_cache_is_flushed_while_a_command_of_its_connection_waits() {
+    let cluster = Cluster::start(3, &[]);
+    let mut socket = TcpStream::connect(cluster[0].address()).unwrap();
+    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    let mut lines = BufReader::new(socket.try_clone().unwrap()).lines().map(Result::unwrap);
+    socket.write_all(b"HELLO 3\r\nCLIENT TRACKING ON BCAST\r\nPING\r\n").unwrap();
+    assert!(lines.any(|line| line == "+PONG"));
+    (1..3).for_each(|node| cluster[node].signal(Signal::STOP));
+    socket.write_all(b"SET k v\r\n").unwrap();
+    assert_eq!(Vec::from_iter(lines.by_ref().take(4)), [">2", "$10", "invalidate", "_"]);
+    (1..3).for_each(|node| cluster[node].signal(Signal::CONT));
 }
 
 #[test]

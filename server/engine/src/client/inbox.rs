@@ -269,6 +269,12 @@ impl Inbox {
         self.deliver(Delivery::Line(line.clone()))
     }
 
+    /// Whether a queued line begins with `prefix`.
+    pub(crate) fn has_line(&self, prefix: &[u8]) -> bool {
+        let waiting = self.waiting.lock();
+        waiting.deliveries.iter().any(|delivery| matches!(delivery, Delivery::Line(line) if line.starts_with(prefix)))
+    }
+
     fn deliver(&self, delivery: Delivery) -> u64 {
         self.add_to(delivery.bytes(), |waiting| waiting.deliveries.push_back(delivery))
     }

@@ -309,6 +309,18 @@ fn push(to: &Client, what: Invalidation<'_>, is_redirected: bool) {
     }
 }
 
+/// The flush for a client whose invalidations wait behind a slow command, if any do. They stay queued, since the
+/// replies before them may still carry the values that they invalidate.
+pub fn flush_ahead(client: &Client) -> Option<ReplyBuffer> {
+    let flush = message(ProtocolVersion::Resp3, Invalidation::Everything);
+    let header = &flush[..flush.len() - b"_\r\n".len()];
+    (is_resp3(client) && client.inbox()?.has_line(header)).then(|| {
+        let mut out = ReplyBuffer::new(ProtocolVersion::Resp3);
+        out.raw(&flush);
+        out
+    })
+}
+
 fn is_resp3(client: &Client) -> bool {
     client.version() == ProtocolVersion::Resp3
 }

@@ -42,7 +42,7 @@ const STUCK: Duration = Duration::from_secs(1);
 /// The I/O state of one connection.
 pub(super) struct ConnectionIo {
     node: Arc<dyn NodePort>,
-    client: Arc<Client>,
+    pub client: Arc<Client>,
     /// Taken from the core's pool while there is input.
     pub buffers: Option<Box<Buffers>>,
     pub authenticated: bool,

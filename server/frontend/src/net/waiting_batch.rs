@@ -1,15 +1,21 @@
-//! What a connection does while its batch waits: it sends earlier replies, and drops reads whose client has gone.
+//! What a connection does while its batch waits: it sends earlier replies, flushes a client-side cache whose
+//! invalidations are held up, and drops reads whose client has gone.
 
 use super::connection::End;
 use super::connection_io::ConnectionIo;
 use super::socket::Socket;
 use super::time_slices;
+use futures::future::{BoxFuture, Fuse, FutureExt};
+use larder_engine::client::Client;
+use larder_engine::client::reply_credit::EarlyReplies;
 use larder_engine::spec::lookup::Lookup;
-use larder_protocol::{CommandBatch, Flags};
+use larder_engine::tracking;
+use larder_protocol::{CommandBatch, Flags, ReplyBuffer};
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow::{Break, Continue};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Sleep;
@@ -19,6 +25,8 @@ use tokio::time::Sleep;
 const CLOSED_WAIT: Duration = Duration::from_secs(2);
 /// While more than so many batches of a core wait for that, as in a storm of reconnects, they wait only this long.
 const STORM: (usize, Duration) = (128, Duration::from_millis(20));
+/// How long an invalidation may wait behind the replies of a batch before the client is told to flush its cache.
+const INVALIDATION_WAIT: Duration = Duration::from_millis(250);
 
 thread_local! {
     static CHECKS: Cell<usize> = const { Cell::new(0) };
@@ -40,6 +48,17 @@ impl Drop for Check {
     }
 }
 
+/// Waits until an invalidation is overdue, and returns the flush that is sent ahead of it.
+async fn until_overdue(client: Arc<Client>) -> ReplyBuffer {
+    loop {
+        client.open_inbox().arrives().await;
+        tokio::time::sleep(INVALIDATION_WAIT).await;
+        if let Some(flush) = tracking::flush_ahead(&client) {
+            return flush;
+        }
+    }
+}
+
 /// A batch that is being executed.
 pub(super) struct WaitingBatch<'a> {
     input: &'a [u8],
@@ -49,13 +68,16 @@ pub(super) struct WaitingBatch<'a> {
     pub has_waited: bool,
     /// Set once the socket has further input, or its end.
     check: Option<Check>,
+    /// Set for a client with an inbox. One flush is enough until further replies are sent.
+    overdue: Option<Fuse<BoxFuture<'static, ReplyBuffer>>>,
 }
 
 impl<'a> WaitingBatch<'a> {
     /// For the commands in the first `decoded` bytes of `input`.
     #[inline]
     pub fn new(input: &'a [u8], decoded: usize, batch: &'a CommandBatch) -> Self {
-        Self { input: &input[..decoded], batch, has_rest: input.len() > decoded, has_waited: false, check: None }
+        let has_rest = input.len() > decoded;
+        Self { input: &input[..decoded], batch, has_rest, has_waited: false, check: None, overdue: None }
     }
 
     /// Waits for the client's turn on a crowded core.
@@ -89,13 +111,26 @@ impl<'a> WaitingBatch<'a> {
                 if self.is_abandoned(stream, context) {
                     return Poll::Ready(Break(Err(if connection_io.is_behind() { End::Closing } else { End::Lost })));
                 }
-                connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
+                self.poll_early_output(connection_io, context).map(Continue)
             });
             match step.await {
                 Break(result) => return result,
                 Continue(early) => Box::pin(connection_io.write_early(stream, *early)).await?,
             }
         }
+    }
+
+    /// What is to be sent before the batch ends: replies that are ready, or a flush.
+    fn poll_early_output(&mut self, io: &ConnectionIo, context: &mut Context<'_>) -> Poll<Box<EarlyReplies>> {
+        if let Some(early) = io.take_early_replies() {
+            self.overdue = None;
+            return Poll::Ready(early);
+        }
+        if io.client.inbox().is_none() {
+            return Poll::Pending;
+        }
+        let overdue = self.overdue.get_or_insert_with(|| until_overdue(Arc::clone(&io.client)).boxed().fuse());
+        overdue.poll_unpin(context).map(|flush| Box::new(EarlyReplies(flush, None)))
     }
 
     /// Whether the client has closed the connection a while ago, and nothing is lost if its commands are dropped.
