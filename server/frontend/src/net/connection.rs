@@ -448,7 +448,7 @@ impl Connection {
         stream: &mut Socket,
     ) -> Result<bool, End> {
         let Buffers { input, batch, output, .. } = buffers;
-        let mut waiting = WaitingBatch::new(input, consumed, batch);
+        let mut waiting = WaitingBatch::new(input, consumed, batch, self.executor.session().version);
         waiting.take_turn(&mut self.connection_io, stream).await?;
         *at = {
             let work = pin!(self.executor.execute(&input[..consumed], batch, *at, output));

@@ -139,15 +139,20 @@ impl ConnectionIo {
             }
             return Ok(());
         }
-        let backlog = self.backlog.get_or_insert_default();
-        let begins = backlog.len() == 0;
-        backlog.keep(replies, sent);
-        self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), begins);
+        self.queue(replies, sent);
         if replies.capacity() > OUTPUT_KEPT_BYTES_MAX || self.node.clients().replies.excess_bytes() > 0 {
             // The connection may have to wait with this buffer, perhaps for long.
             *replies.bytes_mut() = BytesMut::new();
         }
         Box::pin(self.apply_backpressure(stream, credit)).await
+    }
+
+    /// Adds all but the first `sent` bytes of `output` to the backlog, without backpressure.
+    pub fn queue(&mut self, output: &mut ReplyBuffer, sent: usize) {
+        let backlog = self.backlog.get_or_insert_default();
+        let begins = backlog.len() == 0;
+        backlog.keep(output, sent);
+        self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), begins);
     }
 
     #[inline]

@@ -12,7 +12,7 @@ use larder_base::clock;
 use larder_commands::memcached::META_LEVEL;
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_memcached::{Counters, Counts, Limits, Progress, Translator};
-use larder_protocol::{CommandBatch, ReplyBuffer};
+use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::pin::pin;
@@ -137,7 +137,7 @@ impl Connection {
         loop {
             let (mut replies, mut has_waited) = (Buffers::take(), false);
             if at < buffers.batch.len() {
-                let mut waiting = WaitingBatch::new(&buffers.input, decoded, &buffers.batch);
+                let mut waiting = WaitingBatch::new(&buffers.input, decoded, &buffers.batch, ProtocolVersion::Resp2);
                 waiting.take_turn(&mut self.connection_io, stream).await?;
                 let work =
                     pin!(self.executor.execute(&buffers.input[..decoded], &buffers.batch, at, &mut replies.output));

@@ -5,12 +5,11 @@ use super::connection::End;
 use super::connection_io::ConnectionIo;
 use super::socket::Socket;
 use super::time_slices;
-use futures::future::{BoxFuture, Fuse, FutureExt};
+use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use larder_engine::client::Client;
-use larder_engine::client::reply_credit::EarlyReplies;
 use larder_engine::spec::lookup::Lookup;
 use larder_engine::tracking;
-use larder_protocol::{CommandBatch, Flags, ReplyBuffer};
+use larder_protocol::{CommandBatch, Flags, ProtocolVersion, ReplyBuffer};
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow::{Break, Continue};
@@ -65,6 +64,8 @@ pub(super) struct WaitingBatch<'a> {
     batch: &'a CommandBatch,
     /// Whether the input has further commands.
     has_rest: bool,
+    /// The protocol of the replies that were sent before the batch.
+    version: ProtocolVersion,
     pub has_waited: bool,
     /// Set once the socket has further input, or its end.
     check: Option<Check>,
@@ -75,9 +76,9 @@ pub(super) struct WaitingBatch<'a> {
 impl<'a> WaitingBatch<'a> {
     /// For the commands in the first `decoded` bytes of `input`.
     #[inline]
-    pub fn new(input: &'a [u8], decoded: usize, batch: &'a CommandBatch) -> Self {
+    pub fn new(input: &'a [u8], decoded: usize, batch: &'a CommandBatch, version: ProtocolVersion) -> Self {
         let has_rest = input.len() > decoded;
-        Self { input: &input[..decoded], batch, has_rest, has_waited: false, check: None, overdue: None }
+        Self { input: &input[..decoded], batch, has_rest, version, has_waited: false, check: None, overdue: None }
     }
 
     /// Waits for the client's turn on a crowded core.
@@ -106,31 +107,33 @@ impl<'a> WaitingBatch<'a> {
                     return Poll::Ready(Break(Ok(result)));
                 }
                 self.has_waited = true;
+                self.flush_if_overdue(connection_io, context);
                 // An error is ignored here, since the next write reports it again.
                 let _ = connection_io.poll_send(stream, context);
                 if self.is_abandoned(stream, context) {
                     return Poll::Ready(Break(Err(if connection_io.is_behind() { End::Closing } else { End::Lost })));
                 }
-                self.poll_early_output(connection_io, context).map(Continue)
+                connection_io.take_early_replies().map_or(Poll::Pending, |early| Poll::Ready(Continue(early)))
             });
             match step.await {
                 Break(result) => return result,
-                Continue(early) => Box::pin(connection_io.write_early(stream, *early)).await?,
+                Continue(early) => {
+                    self.overdue.take_if(|overdue| overdue.is_terminated());
+                    Box::pin(connection_io.write_early(stream, *early)).await?;
+                }
             }
         }
     }
 
-    /// What is to be sent before the batch ends: replies that are ready, or a flush.
-    fn poll_early_output(&mut self, io: &ConnectionIo, context: &mut Context<'_>) -> Poll<Box<EarlyReplies>> {
-        if let Some(early) = io.take_early_replies() {
-            self.overdue = None;
-            return Poll::Ready(early);
-        }
-        if io.client.inbox().is_none() {
-            return Poll::Pending;
+    /// Queues a flush of the client's cache if an invalidation is overdue.
+    fn flush_if_overdue(&mut self, io: &mut ConnectionIo, context: &mut Context<'_>) {
+        if self.version != ProtocolVersion::Resp3 || io.client.inbox().is_none() {
+            return;
         }
         let overdue = self.overdue.get_or_insert_with(|| until_overdue(Arc::clone(&io.client)).boxed().fuse());
-        overdue.poll_unpin(context).map(|flush| Box::new(EarlyReplies(flush, None)))
+        if let Poll::Ready(mut flush) = overdue.poll_unpin(context) {
+            io.queue(&mut flush, 0);
+        }
     }
 
     /// Whether the client has closed the connection a while ago, and nothing is lost if its commands are dropped.
