@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use tokio::io::Interest;
+use tokio::sync::mpsc;
 
 use self::confirmations::Confirmations;
 use crate::decode::Decoder;
@@ -67,6 +68,8 @@ pub struct Connection {
     /// Replies that have arrived but were not received by the caller yet.
     replies: VecDeque<Value>,
     pushes: VecDeque<Value>,
+    /// Gets the push messages instead, while its receiver lives.
+    push_sender: Option<mpsc::UnboundedSender<Value>>,
     /// Commands that are answered by push messages. They are not in `ends`.
     confirmations: Confirmations,
     /// Number of replies requested, and number received.
@@ -246,6 +249,15 @@ impl Connection {
     /// The earliest push message that has arrived.
     pub fn take_push(&mut self) -> Option<Value> {
         self.pushes.pop_front()
+    }
+
+    /// Sends push messages to the returned receiver until it is dropped, so that they can be handled while a reply is
+    /// awaited.
+    pub(crate) fn divert_pushes(&mut self) -> mpsc::UnboundedReceiver<Value> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.pushes.drain(..).for_each(|push| drop(sender.send(push)));
+        self.push_sender = Some(sender);
+        receiver
     }
 
     /// Waits for a push message, or after MONITOR for the next command. Only RESP3 has push messages.

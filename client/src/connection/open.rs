@@ -36,6 +36,7 @@ impl Connection {
             written: 0,
             replies: VecDeque::new(),
             pushes: VecDeque::new(),
+            push_sender: None,
             confirmations: Confirmations::default(),
             requested: 0,
             answered: 0,

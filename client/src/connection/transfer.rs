@@ -117,7 +117,10 @@ impl Connection {
             match self.decoder.decode(&mut self.input) {
                 Ok(Some(push @ Value::Push(_))) => {
                     self.confirmations.record_push(&push);
-                    self.pushes.push_back(push);
+                    self.pushes.extend(match &self.push_sender {
+                        Some(sender) => sender.send(push).err().map(|unsent| unsent.0),
+                        None => Some(push),
+                    });
                 }
                 Ok(Some(reply)) => {
                     let others_wait = self.answered < self.requested;

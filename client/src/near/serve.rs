@@ -1,5 +1,6 @@
 //! The connection of a client-side cache: fetches keys and receives invalidations.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -139,26 +140,45 @@ async fn use_connection(
     }
 }
 
+/// What was invalidated during a fetch. The order of invalidations and replies is unknown, so none of it is cached.
+#[derive(Default)]
+struct Invalidated {
+    keys: Vec<Bytes>,
+    all: bool,
+}
+
+/// Fetches keys, and applies the invalidations that arrive meanwhile. `None` if the server is dead.
+async fn fetch(
+    Server { access, index, connection }: &mut Server<'_>,
+    kept: &Mutex<CacheState>,
+    keys: &[Bytes],
+) -> Option<(Vec<Result<Value, Error>>, Invalidated)> {
+    let commands: Vec<[&[u8]; 2]> = keys.iter().map(|key| [&b"GET"[..], key]).collect();
+    let (mut pushes, mut invalidated) = (connection.divert_pushes(), Invalidated::default());
+    let mut apply = |push: Value| match invalidate(&mut lock(kept), &push) {
+        Some(keys) => invalidated.keys.extend(keys),
+        None => invalidated.all = true,
+    };
+    let (mut pipeline, mut dead) = (pin!(connection.pipeline(&commands)), pin!(access.dead(*index)));
+    let answers = loop {
+        tokio::select! {
+            biased;
+            answers = &mut pipeline => break answers,
+            Some(push) = pushes.recv() => apply(push),
+            () = &mut dead => return None,
+        }
+    };
+    while let Ok(push) = pushes.try_recv() {
+        apply(push);
+    }
+    Some((answers, invalidated))
+}
+
 /// Fetches the open keys and answers their waiters. Keys that need another fetch stay open. Returns false if the
 /// connection is lost.
 async fn ask(server: &mut Server<'_>, kept: &Mutex<CacheState>, open: &mut Vec<Bytes>) -> bool {
-    let Server { access, index, connection } = server;
-    let commands: Vec<[&[u8]; 2]> = open.iter().map(|key| [&b"GET"[..], key]).collect();
-    let answers = tokio::select! {
-        biased;
-        answers = connection.pipeline(&commands) => answers,
-        () = access.dead(*index) => return false,
-    };
+    let Some((answers, invalidated)) = fetch(server, kept, open).await else { return false };
     let mut kept = lock(kept);
-    // The order of invalidations and replies is unknown here, so invalidated keys are not cached.
-    let mut changed = Vec::new();
-    let mut all = false;
-    while let Some(push) = connection.take_push() {
-        match invalidate(&mut kept, &push) {
-            Some(keys) => changed.extend(keys),
-            None => all = true,
-        }
-    }
     let mut is_whole = true;
     for (key, answer) in std::mem::take(open).into_iter().zip(answers) {
         let answer = match answer {
@@ -171,8 +191,8 @@ async fn ask(server: &mut Server<'_>, kept: &Mutex<CacheState>, open: &mut Vec<B
             answer => answer.map(|value| value.as_bytes().cloned()),
         };
         if let Ok(value) = &answer
-            && !all
-            && !changed.contains(&key)
+            && !invalidated.all
+            && !invalidated.keys.contains(&key)
             && !kept.is_forgotten(&key)
         {
             // Copied, so that the value does not pin the receive buffer.

@@ -100,6 +100,25 @@ async fn the_next_server_is_asked_if_one_hangs() {
 }
 
 #[tokio::test]
+async fn an_invalidation_applies_while_a_miss_waits() {
+    let mock = Mock::start().await;
+    mock.answer(|words| match words {
+        ["GET", "slow"] => reply(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n"),
+        ["GET", _] => reply("$1\r\nv\r\n"),
+        _ => reply("+OK\r\n"),
+    });
+    let (cache, connection) = NearCache::new(mock.address.clone(), options(), 1 << 20);
+    tokio::spawn(connection);
+    for key in [b"k", b"l"] {
+        assert_eq!(cache.get(key).await.unwrap().unwrap(), "v");
+    }
+    tokio::select! {
+        answer = cache.get(b"slow") => panic!("the miss has ended first, with {answer:?}"),
+        _ = until("only the other key is kept", async || cache.figures().keys == 1) => {}
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_kept_when_the_connection_is_lost() {
     let mock = Mock::start().await;
     let value = Arc::new(Mutex::new("1"));
