@@ -176,16 +176,18 @@ impl Maintenance {
 
     /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
     fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
-        self.note_search(short, |search| &search.none_led_ns);
-        let mut others = self.partitions.iter().filter(|it| short.concerns(it.id().index())).filter(|partition| {
+        let mut is_held_up = false;
+        let has_victims = self.partitions.iter().filter(|it| short.concerns(it.id().index())).any(|partition| {
+            let state = partition.enter().filter(|state| !state.keyspace.transactions().is_exclusive());
             // The offloaded work or the transaction will end, and may free memory.
-            let Some(mut state) = partition.enter().filter(|state| !state.keyspace.transactions().is_exclusive())
-            else {
-                return true;
-            };
-            !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some()
+            is_held_up |= state.is_none();
+            state.is_some_and(|mut state| !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some())
         });
-        if others.next().is_some() { EvictionProgress::Pending } else { EvictionProgress::Nothing }
+        if has_victims {
+            self.note_search(short, |search| &search.only_elsewhere_ns);
+        }
+        self.note_search(short, |search| &search.none_led_ns);
+        if has_victims || is_held_up { EvictionProgress::Pending } else { EvictionProgress::Nothing }
     }
 
     /// For the policies that compare samples (random, LFU): evicts from partitions chosen at random, weighted by size.

@@ -32,8 +32,8 @@ const SHARE_DIVISOR: usize = 8;
 const SHARE_BYTES_MIN: usize = 8 * 1024 * 1024;
 /// Maintenance is woken early once 1/8 of a reserve is missing, so that it need not run for each entry.
 const WAKE_DIVISOR: usize = 8;
-/// How long it holds that there was nothing to evict: two passes of maintenance.
-const EXHAUSTED_NS: u64 = 200_000_000;
+/// How long the result of a search for victims holds: two passes of maintenance.
+pub(super) const SEARCH_VALID_NS: u64 = 200_000_000;
 
 /// A node's memory budget: its limit, and everything that counts against it.
 #[derive(Default)]
@@ -443,7 +443,7 @@ impl MemoryBudget {
     /// Whether the node is full of items that cannot be evicted, rather than of logs and buffers, which pass.
     pub(crate) fn is_exhausted(&self, now_ns: impl FnOnce() -> u64) -> bool {
         self.lacks_victims.load(Ordering::Relaxed)
-            && self.search.none_ns.load(Ordering::Relaxed) > now_ns().saturating_sub(EXHAUSTED_NS)
+            && self.search.none_ns.load(Ordering::Relaxed) > now_ns().saturating_sub(SEARCH_VALID_NS)
             && self.account().data >= self.limit_bytes() / 3 * 2
     }
 

@@ -132,6 +132,27 @@ fn leaders_divide_the_room_of_an_absent_follower() {
 }
 
 #[test]
+fn writes_do_not_wait_for_other_leaders_to_evict_for_an_absent_follower() {
+    let mut leader = Leader::new(0, 100);
+    leader.budget.note_report(FOLLOWER, report(1, 100), 0);
+    let search = Arc::clone(&leader.budget.all_limited_followers()[0].search);
+    let searched = |now_ns, finds_others: bool| {
+        let result = if finds_others { &search.only_elsewhere_ns } else { &search.none_ns };
+        [result, &search.none_led_ns].iter().for_each(|ns| ns.store(now_ns, Ordering::Relaxed));
+    };
+    assert_eq!(leader.judge(100, 1), Verdict::Waits);
+    searched(2, true);
+    assert_eq!(leader.judge(100, 3), Verdict::Waits, "one that is present tells the others");
+    searched(HOUR_NS, true);
+    assert!(leader.goes(100, HOUR_NS));
+    leader.budget.give_back(leader.budget.in_flight_bytes());
+    leader.budget.has_new_items.store(false, Ordering::Relaxed);
+    assert_eq!(leader.judge(100, 2 * HOUR_NS), Verdict::Waits);
+    searched(2 * HOUR_NS + 1, false);
+    assert_eq!(leader.judge(100, 2 * HOUR_NS + 2), Verdict::Refused, "its limit holds if nothing can be evicted");
+}
+
+#[test]
 fn a_follower_of_the_last_release_counts_only_while_it_is_current() {
     let leader = Leader::new(0, 100);
     let translate = |applied| {

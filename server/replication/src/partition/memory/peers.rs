@@ -6,10 +6,11 @@
 //! peer has yet to compress counts only while it reports that it is compressing, so that writers wait for it.
 //!
 //! Its other partitions count as reported, plus the least growth that it has missed in any partition here. Otherwise
-//! each leader would use all the room of an absent node for its own partitions.
+//! each leader would use all the room of an absent node for its own partitions. These estimates differ between
+//! leaders, so one that has no victims of its own does not wait for the others to evict for an absent node.
 
 use super::account::Room;
-use super::budget::MemoryBudget;
+use super::budget::{MemoryBudget, SEARCH_VALID_NS};
 use super::footprint::{Footprint, NO_ITEMS};
 use super::report::{MemoryReport, ReportedReplica};
 use super::wait::VictimSearch;
@@ -158,7 +159,13 @@ impl Peer {
 
     /// Whether it has nothing to evict, or cannot say.
     pub(super) fn is_exhausted(&self, now_ns: u64) -> bool {
-        self.fresh(now_ns).is_none_or(|report| report.is_exhausted)
+        self.fresh(now_ns).map_or_else(|| !self.is_left_to_others(now_ns), |report| report.is_exhausted)
+    }
+
+    /// Whether it is absent, and only other leaders can evict for it. It cannot tell them that it is full.
+    pub(super) fn is_left_to_others(&self, now_ns: u64) -> bool {
+        self.fresh(now_ns).is_none()
+            && self.search.only_elsewhere_ns.load(Relaxed) > now_ns.saturating_sub(SEARCH_VALID_NS)
     }
 
     /// The last access of its next LRU victim among the partitions that this node lacks.

@@ -29,6 +29,8 @@ pub(crate) struct VictimSearch {
     pub none_led_ns: AtomicU64,
     /// There was none in any replica on this node.
     pub none_ns: AtomicU64,
+    /// There were some, but only in partitions that other nodes lead.
+    pub only_elsewhere_ns: AtomicU64,
 }
 
 /// An entry that waits for memory.
@@ -57,7 +59,8 @@ impl MemoryBudget {
     /// The room of the fullest node with a replica of a partition that is led here, less the entries in flight, and
     /// that node unless it is this one. `None` if none has a limit.
     pub(crate) fn least_room(&self, partition: &Partition, now_ns: u64) -> Option<(Room, Option<Arc<Peer>>)> {
-        let followers = self.limited_followers([partition]).into_iter().filter(|peer| peer.holds(partition.id()));
+        let counts = |peer: &Arc<Peer>| peer.holds(partition.id()) && !peer.is_left_to_others(now_ns);
+        let followers = self.limited_followers([partition]).into_iter().filter(counts);
         let rooms = followers.map(|peer| (peer.room(self, now_ns), Some(peer)));
         let (room, peer) = self.room().map(|own| (own, None)).into_iter().chain(rooms).min_by_key(|it| it.0.free)?;
         self.request_eviction_for(room);
