@@ -168,6 +168,7 @@ impl Partition {
             membership: Box::default(),
             before_resync: None,
             discarded_for: None,
+            missed_epoch: None,
             reader_index: None,
             readers_closed: 0,
             export: None,

@@ -130,6 +130,8 @@ impl Partition {
         let has_effect = |state: &PartitionGuard<'_>| entry.is_none_or(|entry| is_next(state, entry));
         // An entry is proposed only while there are no locks, and has no effect if another one comes in between.
         let is_locked = |state: &PartitionGuard<'_>| entry.is_none() && state.keyspace.transactions().has_locks();
+        // The other replicas of this group have taken over keys with the writes that such a sibling has lost.
+        let is_stale = |sibling: &PartitionGuard<'_>| !self.is_alone() && sibling.missed_epoch == Some(map_epoch);
         if self.is_first() {
             let mut guards = match lock_all(all.iter()) {
                 Ok(guards) => guards,
@@ -147,6 +149,7 @@ impl Partition {
                 return MergeOutcome::NotReady;
             }
             let outcome = match map_epoch.is_single_partition() {
+                true if others.iter().any(is_stale) => MergeOutcome::Lost,
                 true => try_merge(first, others, map_epoch),
                 false => try_split(first, others, map_epoch),
             };
@@ -178,6 +181,9 @@ impl Partition {
                 state.log_epoch_change(map_epoch);
             }
             return MergeOutcome::Done;
+        }
+        if state.keyspace.map_epoch() < map_epoch && is_stale(first) {
+            return MergeOutcome::Lost;
         }
         match state.keyspace.open(map_epoch) {
             true => {
@@ -221,6 +227,13 @@ impl Partition {
     /// has no group.
     pub fn merge_or_split_now(&self, entry: Option<&Entry>, map_epoch: PartitionMapEpoch) -> bool {
         self.siblings().is_some_and(|all| matches!(self.try_merge_or_split(&all, entry, map_epoch), MergeOutcome::Done))
+    }
+
+    /// Performs the part of a merge or split whose entry this stopped replica has lost, along with the writes before
+    /// it. Siblings that still belong to a group resync instead of taking over its keys.
+    pub fn make_up_for(&self, map_epoch: PartitionMapEpoch) -> bool {
+        self.lock().missed_epoch = Some(map_epoch);
+        self.merge_or_split_now(None, map_epoch)
     }
 
     /// Ends the watches of siblings that lag behind a merge or split whose keys arrive here in a snapshot. EXEC would
@@ -421,6 +434,22 @@ mod tests {
             drop(is_discarded.then(|| table[0].lock().discard_items(9)));
             assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
             assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
+        }
+    }
+
+    #[test]
+    fn keys_that_lack_lost_writes_are_not_taken_over_within_a_group() {
+        for (has_lost, is_grouped) in [(false, true), (true, false), (true, true)] {
+            let table = merged();
+            // The first partition hands keys over in a split, and the other one in the next merge.
+            for (giver, taker, epoch) in [(0, 1, PartitionMapEpoch(2)), (1, 0, PartitionMapEpoch(3))] {
+                let giver = &table[giver];
+                assert!(if has_lost { giver.make_up_for(epoch) } else { giver.merge_or_split_now(None, epoch) });
+                table[taker].grouped.store(is_grouped, Ordering::Relaxed);
+                assert_eq!(table[taker].merge_or_split_now(None, epoch), !(has_lost && is_grouped), "{epoch:?}");
+                table[taker].grouped.store(false, Ordering::Relaxed);
+                assert!(table[taker].merge_or_split_now(None, epoch), "they are better than none");
+            }
         }
     }
 

@@ -11,6 +11,7 @@ use crate::persistence_hooks::solo_log::SoloLog;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::events::{self, KeyEvent, PendingMessage};
 use larder_engine::exec::key_samples::Sample;
@@ -56,6 +57,8 @@ pub struct PartitionState {
     pub(crate) before_resync: Option<Box<SnapshotMeta>>,
     /// If the items were [discarded](Self::discard_items): the last entry of the snapshot that was arriving then.
     pub(crate) discarded_for: Option<u64>,
+    /// The last merge or split that it has [made up for](super::Partition::make_up_for) after a loss.
+    pub(crate) missed_epoch: Option<PartitionMapEpoch>,
     /// The number of snapshot readers that were closed. A reader that finds it changed was revoked.
     pub(super) readers_closed: u64,
     /// The log index of the open snapshot reader; `None` if none is open.

@@ -42,8 +42,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             && assignment.last_loss == Some(assignment.generation)
             && id.0 < self.initial_count()
             && own_epoch < map_epoch;
-        let is_outdated =
-            has_missed_epoch && !(own_epoch == map_epoch.before() && partition.merge_or_split_now(None, map_epoch));
+        let is_outdated = has_missed_epoch && !(own_epoch == map_epoch.before() && partition.make_up_for(map_epoch));
         if is_outdated {
             tracing::warn!(partition = id.0, "the surviving replica has missed a merge or split, and is discarded");
         }
