@@ -137,7 +137,8 @@ fn a_large_cluster_survives_the_loss_of_a_zone() {
 
 #[test]
 fn the_same_seed_is_the_same_run() {
-    for seed in 0..3 {
+    // The last one frees search indexes while memory is short.
+    for seed in [0, 1, 2, 1_799_103_746_063] {
         let [first, second] = [(); 2].map(|()| simulate(seed, Focus::default(), None, true));
         if let Some((one, other)) = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other) {
             panic!("seed {seed}: the runs diverge at {one:?} and {other:?}");

@@ -7,6 +7,7 @@
 use super::memory::{release_freed_memory, release_unused};
 use larder_telemetry::LAZYFREED_OBJECTS;
 use std::any::Any;
+use std::cell::RefCell;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
@@ -21,6 +22,11 @@ static QUEUE: LazyLock<Option<Sender<Garbage>>> = LazyLock::new(|| {
     std::thread::Builder::new().name("reclaim".into()).spawn(move || garbage.iter().for_each(dispose)).ok()?;
     Some(queue)
 });
+
+thread_local! {
+    /// Set on a thread that drops its own garbage.
+    static OWN: RefCell<Option<Vec<Garbage>>> = const { RefCell::new(None) };
+}
 
 /// Values that wait to be dropped.
 static PENDING: AtomicU64 = AtomicU64::new(0);
@@ -59,10 +65,20 @@ pub fn later(garbage: impl Send + 'static) {
 
 /// Like [`later`], and drops `guard` once the memory has been returned to the OS.
 pub fn later_with_guard(garbage: impl Send + 'static, guard: impl Send + 'static) {
-    if let Some(queue) = &*QUEUE {
+    let mut garbage: Option<Garbage> = Some((Box::new(garbage), Box::new(guard)));
+    let _ = OWN.try_with(|own| own.borrow_mut().as_mut().map(|own| own.extend(garbage.take())));
+    if let Some(garbage) = garbage
+        && let Some(queue) = &*QUEUE
+    {
         // If sending fails, the error contains the garbage, which is then dropped here.
-        drop(queue.send((Box::new(garbage), Box::new(guard))));
+        drop(queue.send(garbage));
     }
+}
+
+/// Drops this thread's garbage, and keeps its further garbage for the next call. A simulation needs that to be
+/// repeatable: indexes and dictionaries count as used memory until they are dropped.
+pub fn drop_own_garbage() {
+    drop(OWN.replace(Some(Vec::new())));
 }
 
 /// Schedules the return of freed memory to the OS, on the reclaim thread. Includes the allocator's cache for the
@@ -74,7 +90,17 @@ pub fn give_back() {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
+    use std::sync::{Arc, mpsc};
+
+    #[test]
+    fn a_thread_can_drop_its_own_garbage() {
+        let garbage = Arc::new(());
+        super::drop_own_garbage();
+        super::later(Arc::clone(&garbage));
+        assert_eq!(Arc::strong_count(&garbage), 2);
+        super::drop_own_garbage();
+        assert_eq!(Arc::strong_count(&garbage), 1);
+    }
 
     #[test]
     fn garbage_is_dropped_on_another_thread() {

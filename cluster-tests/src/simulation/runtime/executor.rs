@@ -7,6 +7,7 @@
 
 use super::clock::MachineClock;
 use larder_base::clock::SkewCorrection;
+use larder_keyspace::reclaim;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -154,7 +155,7 @@ pub fn block_on<T: Send + 'static>(seed: u64, main: impl Future<Output = T> + Se
         restless: RefCell::default(),
         after_unwinding: Cell::new(None),
     });
-    let _installed = ExecutorGuard::new(&executor);
+    let installed = ExecutorGuard::new(&executor);
     let result: Arc<Mutex<Option<T>>> = Arc::default();
     let out = Arc::clone(&result);
     executor.spawn_on(
@@ -165,8 +166,11 @@ pub fn block_on<T: Send + 'static>(seed: u64, main: impl Future<Output = T> + Se
         }),
     );
     while result.lock().is_none() {
+        reclaim::drop_own_garbage();
         executor.turn();
     }
+    drop(installed);
+    reclaim::drop_own_garbage();
     let value = result.lock().take().expect("it was there a line above");
     (value, executor.polls.get())
 }

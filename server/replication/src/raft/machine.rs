@@ -15,7 +15,7 @@ use futures::{Stream, TryStreamExt};
 use larder_base::clock::{self, Tick, UnixMs};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
-use larder_keyspace::Keyspace;
+use larder_keyspace::{Keyspace, reclaim};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
 use std::io;
@@ -155,8 +155,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             true => *keyspace,
             false => self.partition.install(meta, *keyspace, clock, speculative).await,
         };
-        // Dropping a large keyspace takes long, so it is not done on this core.
-        std::thread::spawn(move || drop(old));
+        reclaim::later(old);
         Ok(())
     }
 

@@ -17,6 +17,7 @@ use crate::partition::Partition;
 use crate::partition::entry::{Applied, Entry};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
+use larder_keyspace::reclaim;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -100,7 +101,7 @@ impl Resync {
             (state.before_resync.take().unwrap_or_else(|| Box::new(state.snapshot_meta())), is_ahead)
         };
         let old = partition.install(&meta, *keyspace, clock, speculative).await;
-        std::thread::spawn(move || drop(old));
+        reclaim::later(old);
         let mut state = partition.locked().await;
         state.before_resync = is_ahead.then_some(before);
         state.count_resync();
@@ -182,8 +183,7 @@ impl Resync {
                 std::mem::swap(&mut state.arrived, &mut left);
             }
         });
-        // Dropping a large keyspace takes long, so it is not done on this core.
-        std::thread::spawn(move || drop(left));
+        reclaim::later(left);
     }
 }
 
