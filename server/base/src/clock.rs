@@ -34,25 +34,25 @@ pub struct SkewCorrection {
 impl SkewCorrection {
     /// The corrected wall time for these readings of the system clock and boot time. It is held back if the system
     /// clock is ahead of the other nodes'. A forward jump is not followed before the next comparison; until then the
-    /// time advances with boot time.
+    /// time advances with boot time. A clock that is set right is no longer held back.
     pub fn wall_ms(self, system_ms: UnixMs, boot_ns: u64) -> UnixMs {
-        ms_of(self.wall(tick_of(system_ms), boot_ns))
+        ms_of(bounded(tick_of(system_ms), boot_ns, self.offset_ms_max()))
     }
 
-    /// [`SkewCorrection::wall_ms`] in ticks.
-    #[inline(always)]
-    fn wall(self, system: Tick, boot_ns: u64) -> Tick {
-        let limit =
-            |ahead_ms: u64| (boot_ns / NS_PER_TICK).saturating_add(tick_of(ahead_ms.saturating_add(UNJUDGED_MS)));
-        let followed = self.ahead_of_boot_ms.map_or(system, |ahead_ms| system.min(limit(ahead_ms)));
-        followed.saturating_sub(tick_of(self.held_back_ms))
+    /// How far the corrected wall time may be ahead of boot time; `u64::MAX` before the first comparison.
+    fn offset_ms_max(self) -> u64 {
+        self.ahead_of_boot_ms.map_or(u64::MAX, |ahead_ms| ahead_ms.saturating_sub(self.held_back_ms) + UNJUDGED_MS)
     }
+}
+
+#[inline(always)]
+fn bounded(system: Tick, boot_ns: u64, offset_ms_max: u64) -> Tick {
+    system.min((boot_ns / NS_PER_TICK).saturating_add(tick_of(offset_ms_max)))
 }
 
 /// The last [`SkewCorrection`] of this process's clock.
 static HELD_BACK_MS: AtomicU64 = AtomicU64::new(0);
-/// `u64::MAX`: none.
-static AHEAD_OF_BOOT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
+static OFFSET_MS_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// The wall clock, corrected for skew: see [`SkewCorrection::wall_ms`].
 pub fn unix_ms() -> UnixMs {
@@ -67,11 +67,7 @@ pub fn tick() -> Tick {
 /// [`tick`] for a caller that has just read the boot time.
 #[inline]
 pub fn tick_at(boot_ns: u64) -> Tick {
-    // In this order, the reverse of how `judge` writes them: a new `ahead_ms` is never used with an old `held_back_ms`.
-    let ahead_ms = AHEAD_OF_BOOT_MS.load(Ordering::Acquire);
-    let held_back_ms = HELD_BACK_MS.load(Ordering::Acquire);
-    let judged = SkewCorrection { held_back_ms, ahead_of_boot_ms: (ahead_ms != u64::MAX).then_some(ahead_ms) };
-    judged.wall(system_tick(), boot_ns)
+    bounded(system_tick(), boot_ns, OFFSET_MS_MAX.load(Ordering::Relaxed))
 }
 
 /// The system's wall clock, uncorrected.
@@ -92,8 +88,8 @@ pub fn held_back_ms() -> u64 {
 
 /// Sets the skew correction of the wall clock.
 pub fn judge(judgement: SkewCorrection) {
-    HELD_BACK_MS.store(judgement.held_back_ms, Ordering::Release);
-    AHEAD_OF_BOOT_MS.store(judgement.ahead_of_boot_ms.unwrap_or(u64::MAX), Ordering::Release);
+    HELD_BACK_MS.store(judgement.held_back_ms, Ordering::Relaxed);
+    OFFSET_MS_MAX.store(judgement.offset_ms_max(), Ordering::Relaxed);
 }
 
 /// The tick of a wall-clock instant.
@@ -177,8 +173,8 @@ mod tests {
     #[test]
     fn skew_is_corrected_and_a_step_back_is_followed_at_once() {
         let held = SkewCorrection { held_back_ms: 60_000, ahead_of_boot_ms: Some(AHEAD_MS + 60_000) };
-        assert_eq!(held.wall_ms(THEN + 60_000, BOOT_NS), THEN);
-        assert_eq!(held.wall_ms(THEN, BOOT_NS), THEN - 60_000);
+        assert_eq!(held.wall_ms(THEN + 60_000, BOOT_NS), THEN + UNJUDGED_MS);
+        assert_eq!(held.wall_ms(THEN, BOOT_NS), THEN, "it is set right before the next comparison");
         assert_eq!(judged(0).wall_ms(THEN - 5_000, BOOT_NS), THEN - 5_000);
     }
 }
