@@ -127,74 +127,45 @@ impl Partition {
         entry: Option<&Entry>,
         map_epoch: PartitionMapEpoch,
     ) -> MergeOutcome {
-        let has_effect = |state: &PartitionGuard<'_>| entry.is_none_or(|entry| is_next(state, entry));
-        // An entry is proposed only while there are no locks, and has no effect if another one comes in between.
-        let is_locked = |state: &PartitionGuard<'_>| entry.is_none() && state.keyspace.transactions().has_locks();
-        // The other replicas of this group have taken over keys with the writes that such a sibling has lost.
-        let is_stale = |sibling: &PartitionGuard<'_>| !self.is_alone() && sibling.missed_epoch == Some(map_epoch);
-        if self.is_first() {
-            let mut guards = match lock_all(all.iter()) {
-                Ok(guards) => guards,
-                Err(busy) => return busy,
-            };
-            let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
-            // It may have discarded them while it waited for a sibling, which would take it for having no keys.
-            if first.has_discarded_items() {
-                return MergeOutcome::Lost;
-            }
-            if map_epoch <= first.keyspace.map_epoch() || !has_effect(first) {
-                return MergeOutcome::Done;
-            }
-            if is_locked(first) {
-                return MergeOutcome::NotReady;
-            }
-            let outcome = match map_epoch.is_single_partition() {
-                true if others.iter().any(is_stale) => MergeOutcome::Lost,
-                true => try_merge(first, others, map_epoch),
-                false => try_split(first, others, map_epoch),
-            };
-            if matches!(outcome, MergeOutcome::Done) && entry.is_none() {
-                first.log_epoch_change(map_epoch);
-            }
-            return outcome;
-        }
-        let mut guards =
-            match lock_all(all.iter().filter(|partition| partition.is_first() || partition.id() == self.id())) {
-                Ok(guards) => guards,
-                Err(busy) => return busy,
-            };
-        let [first, state] = &mut guards[..] else { return MergeOutcome::NotReady };
+        let concerned = all.iter().filter(|other| self.is_first() || other.is_first() || other.id() == self.id());
+        let mut guards = match lock_all(concerned) {
+            Ok(guards) => guards,
+            Err(busy) => return busy,
+        };
+        let own = usize::from(!self.is_first());
+        let Some(state) = guards.get(own) else { return MergeOutcome::NotReady };
+        // It may have discarded them while it waited for a sibling, which would take it for having no keys.
         if state.has_discarded_items() {
             return MergeOutcome::Lost;
         }
-        if !has_effect(state) {
+        let is_behind = state.keyspace.map_epoch() < map_epoch;
+        if self.is_first() && !is_behind || entry.is_some_and(|entry| !is_next(state, entry)) {
             return MergeOutcome::Done;
         }
-        if is_locked(state) {
+        // An entry is proposed only while there are no locks, and has no effect if another one comes in between.
+        if entry.is_none() && state.keyspace.transactions().has_locks() {
             return MergeOutcome::NotReady;
         }
-        if map_epoch.is_single_partition() {
-            // Blocked commands are dismissed when the lock is released.
-            state.keyspace.close(map_epoch);
-            drop_if_taken(first.keyspace.shape(), state);
-            if entry.is_none() {
-                state.log_epoch_change(map_epoch);
-            }
-            return MergeOutcome::Done;
-        }
-        if state.keyspace.map_epoch() < map_epoch && is_stale(first) {
-            return MergeOutcome::Lost;
-        }
-        match state.keyspace.open(map_epoch) {
-            true => {
-                if entry.is_none() {
-                    state.log_epoch_change(map_epoch);
-                }
+        // The other replicas of this group have taken over keys with the writes that such a sibling has lost.
+        let is_stale = |sibling: &PartitionGuard<'_>| !self.is_alone() && sibling.missed_epoch == Some(map_epoch);
+        let outcome = match (&mut guards[..], self.is_first(), map_epoch.is_single_partition()) {
+            ([_, others @ ..], true, true) if others.iter().any(is_stale) => MergeOutcome::Lost,
+            ([first, others @ ..], true, true) => try_merge(first, others, map_epoch),
+            ([first, others @ ..], true, false) => try_split(first, others, map_epoch),
+            ([first, state], false, true) => {
+                // Blocked commands are dismissed when the lock is released.
+                state.keyspace.close(map_epoch);
+                drop_if_taken(first.keyspace.shape(), state);
                 MergeOutcome::Done
             }
-            false if first.role == Role::Absent || first.keyspace.map_epoch() >= map_epoch => MergeOutcome::Lost,
-            false => MergeOutcome::NotReady,
+            ([first, _], false, false) if is_behind && is_stale(first) => MergeOutcome::Lost,
+            ([first, state], false, false) => try_open(first, state, map_epoch),
+            _ => MergeOutcome::NotReady,
+        };
+        if matches!(outcome, MergeOutcome::Done) && entry.is_none() {
+            guards[own].log_epoch_change(map_epoch);
         }
+        outcome
     }
 
     /// Performs this replica's part of a merge or split before `entry` is applied, waiting until its siblings are
@@ -362,6 +333,14 @@ fn try_split(
     }
     split(first, others, map_epoch, false);
     MergeOutcome::Done
+}
+
+fn try_open(first: &PartitionGuard<'_>, state: &mut PartitionGuard<'_>, map_epoch: PartitionMapEpoch) -> MergeOutcome {
+    match state.keyspace.open(map_epoch) {
+        true => MergeOutcome::Done,
+        false if first.role == Role::Absent || first.keyspace.map_epoch() >= map_epoch => MergeOutcome::Lost,
+        false => MergeOutcome::NotReady,
+    }
 }
 
 fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_epoch: PartitionMapEpoch, alone: bool) {
