@@ -128,10 +128,14 @@ pub(super) fn relieve_stalled_migration(cluster: &Cluster) -> bool {
     let is_due = nodes.iter().any(|node| node.dispatcher.placement.migration_lacks_memory())
         && nodes.iter().any(|node| node.member.routes.partitions().iter().any(has_large_item));
     if is_due {
-        cluster.network.judge.note(|| "an operator doubles the memory limits".into());
-        for node in nodes {
-            spawn_on(node.pid, async move { node.double_memory_limit() });
-        }
+        double_memory_limits(cluster);
     }
     is_due
+}
+
+pub(super) fn double_memory_limits(cluster: &Cluster) {
+    cluster.network.judge.note(|| "an operator doubles the memory limits".into());
+    for node in cluster.network.nodes() {
+        spawn_on(node.pid, async move { node.double_memory_limit() });
+    }
 }

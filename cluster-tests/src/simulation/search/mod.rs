@@ -13,6 +13,7 @@ use super::extras::{Stream, Words, ask_words, is_refusal};
 use super::runtime::{Handle, Sim, current, ms, sleep};
 use super::shape::Shape;
 use super::swarm::Feature;
+use super::{operator, protected};
 use crate::process::Value;
 use commands::{CREATE, draw_query, fields, words};
 use model::{Answer, Form, Model, Query, Request, Write};
@@ -86,6 +87,10 @@ impl Running {
                 // As in Redis, a node that is full of keys which cannot be evicted queues no commands, not even reads.
                 is_atomic &= !reason.contains("OOM ");
                 attempts += 1;
+                // The error advises that, and the search must then succeed.
+                if attempts == 5 && reason.contains("no memory to build") && protected::lacks_victims(cluster) {
+                    operator::double_memory_limits(cluster);
+                }
                 if attempts == 10 {
                     return cluster.network.judge.report("searches succeed at rest", format!("node {no}: {reason}"));
                 }
