@@ -88,6 +88,11 @@ impl LeaderRequest for ExecRequest<'_> {
         if self.here.is_some() && (self.is_handed_over(partition) || self.tries > TRIES_THERE_MAX) {
             self.there = None;
         }
+        if let Some(node) = self.there
+            && self.watches.is_deposed_and_silent(node, partition.id()).await
+        {
+            (self.there, self.now) = (None, router.now());
+        }
         self.tries += 1;
         match self.submit(partition).await {
             SubBatchOutcome::Applied(replies) => {

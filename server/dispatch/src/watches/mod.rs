@@ -88,7 +88,9 @@ impl Watches {
             },
             WatchLocation::Remote(node, watched) => {
                 let watched = watched.and_then(along);
-                if self.watch_there(node, command, ForwardKind::WatchMore { session }).await {
+                if !self.is_deposed_and_silent(node, command.partition.id()).await
+                    && self.watch_there(node, command, ForwardKind::WatchMore { session }).await
+                {
                     return WatchLocation::Remote(node, watched);
                 }
                 self.unwatch_there(node, command.partition.id(), session);
@@ -135,6 +137,13 @@ impl Watches {
             }
         }
         Ok(())
+    }
+
+    /// Whether a node that watches keys no longer leads, and fails a probe. A request to it would wait for seconds,
+    /// since the change of leader that ends such a wait has already happened.
+    async fn is_deposed_and_silent(&self, node: NodeNo, partition: PartitionId) -> bool {
+        self.router.routes.leader(partition).is_some_and(|leader| leader != node)
+            && Box::pin(self.router.liveness.probe(node, partition, ForwardKind::HasLease)).await.is_none()
     }
 
     /// Returns whether the other node watches the keys now.
