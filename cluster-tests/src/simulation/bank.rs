@@ -135,6 +135,21 @@ impl Bank {
         }));
     }
 
+    /// Starts a client that watches a counter of its own, and increments it in a transaction after `pause_ms`.
+    pub fn add_late_transaction(&mut self, node: &Arc<Node>, pause_ms: u64) {
+        let (cluster, mut line) = (Arc::clone(&self.cluster), node.connect(PORT));
+        let mut ledger = Ledger::new(node, format!("watched{}", cluster.next_connection()));
+        self.clients.push(Sim::spawn(async move {
+            let watch = words_of(&[["WATCH", &ledger.counter]]);
+            if ask_words(&cluster, &mut line, &watch, REPLY_TIMEOUT_MS).await.0.is_some() {
+                sleep(ms(pause_ms)).await;
+                let commands = words_of(&[vec!["MULTI"], vec!["INCR", &ledger.counter], vec!["EXEC"]]);
+                ledger.ask(&cluster, &mut line, &commands).await;
+            }
+            ledger
+        }));
+    }
+
     /// Lets each client finish its current request, and send no other.
     pub fn stop(&self) {
         self.is_closed.store(true, Ordering::Relaxed);

@@ -68,6 +68,8 @@ pub(super) async fn failover(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
 /// Clients of the other nodes get every reply, and soon.
 pub(super) async fn of_one_node(cluster: &Arc<Cluster>, mut bank: Bank, index: usize, no: NodeNo) {
     let Some(pid) = cluster.pid(index) else { return };
+    // These watch keys at the failing node, and go on when the keys have a new leader.
+    cluster.network.nodes().iter().for_each(|node| (0..4).for_each(|_| bank.add_late_transaction(node, FAILOVER_MS)));
     // Contended transfers mostly wait. These are in every phase when their coordinator or a participant fails.
     for _ in 0..8 {
         for node in cluster.network.nodes() {
