@@ -147,6 +147,11 @@ fn writes_do_not_wait_for_other_leaders_to_evict_for_an_absent_follower() {
     assert!(leader.goes(100, HOUR_NS));
     leader.budget.give_back(leader.budget.in_flight_bytes());
     leader.budget.has_new_items.store(false, Ordering::Relaxed);
+    leader.apply(2, 113);
+    assert_eq!(leader.judge(100, HOUR_NS), Verdict::Waits);
+    searched(HOUR_NS + 1, true);
+    assert_eq!(leader.judge(100, HOUR_NS + 2), Verdict::Refused, "the others may not see this partition grow");
+    leader.apply(3, 100);
     assert_eq!(leader.judge(100, 2 * HOUR_NS), Verdict::Waits);
     searched(2 * HOUR_NS + 1, false);
     assert_eq!(leader.judge(100, 2 * HOUR_NS + 2), Verdict::Refused, "its limit holds if nothing can be evicted");

@@ -29,6 +29,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const FRESH_NS: u64 = 1_000_000_000;
 /// The pause between two reports to one node, unless the demand changes.
 const REPORT_PERIOD_NS: u64 = 10_000_000;
+/// An absent node may return with 1/8 more data than its limit allows, which fits into its share of working memory.
+const OVERDRAFT_DIVISOR: usize = 8;
 /// A replica that lacks more entries than this is catching up.
 const LAG_ENTRIES_MAX: u64 = 64;
 
@@ -158,13 +160,16 @@ impl Peer {
     }
 
     /// Whether it has nothing to evict, or cannot say.
-    pub(super) fn is_exhausted(&self, now_ns: u64) -> bool {
-        self.fresh(now_ns).map_or_else(|| !self.is_left_to_others(now_ns), |report| report.is_exhausted)
+    pub(super) fn is_exhausted(&self, room: Room, now_ns: u64) -> bool {
+        self.fresh(now_ns).map_or_else(|| !self.is_left_to_others(room, now_ns), |report| report.is_exhausted)
     }
 
     /// Whether it is absent, and only other leaders can evict for it. It cannot tell them that it is full.
-    pub(super) fn is_left_to_others(&self, now_ns: u64) -> bool {
+    /// They may not see the growth either, so its `room` may be overdrawn only by a part of its limit.
+    pub(super) fn is_left_to_others(&self, room: Room, now_ns: u64) -> bool {
+        let overdraft_max = self.report.data_limit.unwrap_or(0) / OVERDRAFT_DIVISOR;
         self.fresh(now_ns).is_none()
+            && room.free.saturating_add_unsigned(overdraft_max) > 0
             && self.search.only_elsewhere_ns.load(Relaxed) > now_ns.saturating_sub(SEARCH_VALID_NS)
     }
 

@@ -59,9 +59,11 @@ impl MemoryBudget {
     /// The room of the fullest node with a replica of a partition that is led here, less the entries in flight, and
     /// that node unless it is this one. `None` if none has a limit.
     pub(crate) fn least_room(&self, partition: &Partition, now_ns: u64) -> Option<(Room, Option<Arc<Peer>>)> {
-        let counts = |peer: &Arc<Peer>| peer.holds(partition.id()) && !peer.is_left_to_others(now_ns);
-        let followers = self.limited_followers([partition]).into_iter().filter(counts);
-        let rooms = followers.map(|peer| (peer.room(self, now_ns), Some(peer)));
+        let followers = self.limited_followers([partition]).into_iter().filter(|peer| peer.holds(partition.id()));
+        let rooms = followers.filter_map(|peer| {
+            let room = peer.room(self, now_ns);
+            (!peer.is_left_to_others(room, now_ns)).then_some((room, Some(peer)))
+        });
         let (room, peer) = self.room().map(|own| (own, None)).into_iter().chain(rooms).min_by_key(|it| it.0.free)?;
         self.request_eviction_for(room);
         Some((Room { free: room.free.saturating_sub_unsigned(self.in_flight_bytes()), ..room }, peer))
@@ -106,7 +108,7 @@ impl MemoryBudget {
     /// Decides on an entry that does not fit into the `room` of `peer`, or of this node.
     fn judge_wait(&self, wait: &mut MemoryWait, room: Room, peer: Option<&Peer>, bytes: usize, now_ns: u64) -> Verdict {
         let (search, is_compressing, is_exhausted) = match peer {
-            Some(peer) => (&*peer.search, peer.is_compressing(now_ns), peer.is_exhausted(now_ns)),
+            Some(peer) => (&*peer.search, peer.is_compressing(now_ns), peer.is_exhausted(room, now_ns)),
             None => (&self.search, self.awaits_compression(), self.is_exhausted(|| now_ns)),
         };
         let leads_no_victims = search.none_led_ns.load(Relaxed) > wait.since_ns;
