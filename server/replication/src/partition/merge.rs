@@ -148,8 +148,10 @@ impl Partition {
         }
         // The other replicas of this group have taken over keys with the writes that such a sibling has lost.
         let is_stale = |sibling: &PartitionGuard<'_>| !self.is_alone() && sibling.missed_epoch == Some(map_epoch);
+        // A group without a leader may have lost its majority, too. Its survivor then takes those keys, and its log.
+        let without_keys = if state.role == Role::Follower(None) { MergeOutcome::NotReady } else { MergeOutcome::Lost };
         let outcome = match (&mut guards[..], self.is_first(), map_epoch.is_single_partition()) {
-            ([_, others @ ..], true, true) if others.iter().any(is_stale) => MergeOutcome::Lost,
+            ([_, others @ ..], true, true) if others.iter().any(is_stale) => without_keys,
             ([first, others @ ..], true, true) => try_merge(first, others, map_epoch),
             ([first, others @ ..], true, false) => try_split(first, others, map_epoch),
             ([first, state], false, true) => {
@@ -158,7 +160,7 @@ impl Partition {
                 drop_if_taken(first.keyspace.shape(), state);
                 MergeOutcome::Done
             }
-            ([first, _], false, false) if is_behind && is_stale(first) => MergeOutcome::Lost,
+            ([first, _], false, false) if is_behind && is_stale(first) => without_keys,
             ([first, state], false, false) => try_open(first, state, map_epoch),
             _ => MergeOutcome::NotReady,
         };
@@ -430,6 +432,17 @@ mod tests {
                 assert!(table[taker].merge_or_split_now(None, epoch), "they are better than none");
             }
         }
+    }
+
+    #[test]
+    fn a_replica_resyncs_for_stale_keys_only_once_its_group_has_a_leader() {
+        let (table, epoch) = (merged(), PartitionMapEpoch(2));
+        assert!(table[0].make_up_for(epoch));
+        table[1].grouped.store(true, Ordering::Relaxed);
+        let outcome = || table[1].try_merge_or_split(table.initial(), None, epoch);
+        assert!(matches!(outcome(), MergeOutcome::NotReady));
+        table[1].lock().role = Role::Follower(Some(NodeNo(2)));
+        assert!(matches!(outcome(), MergeOutcome::Lost));
     }
 
     #[test]
