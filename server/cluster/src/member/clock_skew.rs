@@ -167,7 +167,6 @@ impl Skew {
             fresh().filter(|peer| peer.may_lead || !any_may_lead).map(|peer| peer.ahead_ms).collect();
         self.compared |= !ahead.is_empty();
         ahead.sort_unstable();
-        // If no peer answers, the last decision stays.
         if let Some(median) = ahead.get(ahead.len().wrapping_sub(1) / 2).copied() {
             let limit = if self.held_back_ms > 0 { BACK_MS } else { AHEAD_MS_MAX };
             if median <= limit {
@@ -175,6 +174,9 @@ impl Skew {
             } else if (median - self.held_back_ms).abs() > JITTER_MS {
                 self.held_back_ms = median;
             }
+        } else if step < -JITTER_MS {
+            // If no peer answers, the last decision stays, less what the clock is set back by.
+            self.held_back_ms = (self.held_back_ms + step).max(0);
         }
         if planted(Bug::FastClockIsFollowed) { 0 } else { self.held_back_ms as u64 }
     }
@@ -392,8 +394,9 @@ mod tests {
         skew.record(NodeNo(2), (NOON + 2_000, 0), &reading(NOON), 0);
         assert_eq!(skew.evaluate(NOON + 2_000, 0), 2_000);
         assert_eq!(skew.evaluate(NOON + 8_000, 6 * SECOND_NS), 2_000, "no answer: not known to be back");
+        assert_eq!(skew.evaluate(NOON + 6_500, 6 * SECOND_NS), 500, "it is set back");
         skew.keep(&[]);
-        assert_eq!(skew.evaluate(NOON + 8_000, 6 * SECOND_NS), 0, "alone");
+        assert_eq!(skew.evaluate(NOON + 6_500, 6 * SECOND_NS), 0, "alone");
     }
 
     #[test]
