@@ -32,6 +32,8 @@ pub struct Disk {
     /// Whether the restart marker is lost whenever a process ends.
     loses_marker: bool,
     is_full: AtomicBool,
+    /// Whether the WAL's preallocated space lasts while the disk is full.
+    has_reserve: AtomicBool,
     /// The true time at which `is_full` last changed.
     space_changed_ns: Mutex<Option<u64>>,
     /// Whether each write of the WAL takes long.
@@ -100,6 +102,7 @@ impl Disk {
             persistence,
             loses_marker,
             is_full: false.into(),
+            has_reserve: false.into(),
             space_changed_ns: Mutex::default(),
             is_slow: false.into(),
             is_stalled: false.into(),
@@ -112,13 +115,14 @@ impl Disk {
         self.metadata.path()
     }
 
-    /// Whether the disk is full, so that WAL writes and checkpoints fail.
+    /// Whether the disk is full, so that checkpoints fail, and WAL writes beyond the preallocated space.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
+        self.has_reserve.store(is_full && chance(500), Ordering::Relaxed);
         *self.space_changed_ns.lock() = Some(current().now_ns());
     }
 
@@ -321,9 +325,16 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
         loop {
             let longest_us = if disk.is_slow.load(Ordering::Relaxed) { 200_000 } else { 10_000 };
             sleep(Duration::from_micros(below(longest_us))).await;
-            match disk.is_full() {
-                true => log.full_flag().store(true, Ordering::Relaxed),
-                false => drop(log.write()),
+            // The writes that solo partitions have admitted always fit. Otherwise reads would show what a crash loses,
+            // as the guarantees state for file systems that cannot preallocate.
+            let has_admitted = !log.is_full() && log.has_buffered();
+            let is_stalled = disk.is_full() && !disk.has_reserve.load(Ordering::Relaxed) && !has_admitted;
+            log.set_stalled(is_stalled);
+            if !is_stalled {
+                log.write();
+            }
+            if disk.is_full() {
+                log.full_flag().store(true, Ordering::Relaxed);
             }
         }
     });

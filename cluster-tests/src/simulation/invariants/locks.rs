@@ -59,7 +59,7 @@ impl Invariant for Locks {
                 let partition = node.member.routes.partitions().by_id(id);
                 let is_rebuilding = partition.is_rebuilding();
                 let state = partition.lock();
-                // A simulated disk that is full lacks the preallocated space in which a solo partition ends its writes.
+                // A full disk may lack the preallocated space in which a solo partition ends its writes.
                 !is_rebuilding
                     && !stalled.contains(&id)
                     && state.panic_mark().is_none()

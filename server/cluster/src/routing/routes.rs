@@ -304,7 +304,7 @@ impl Routes {
     }
 
     /// Resolves when the WAL has all writes executed on this node. No reply may be sent earlier, except to commands
-    /// that changed nothing while the disk is full.
+    /// that changed nothing while the WAL waits for disk space.
     #[inline]
     pub async fn until_logged(&self, has_changed: bool) {
         if let Some(written) = self.settle_log(has_changed) {

@@ -6,7 +6,7 @@
 //! ```
 
 use super::Record;
-use super::writer::{Done, SyncMode, Wal, exit_unless_disk_full};
+use super::writer::{SyncMode, Wal, exit_unless_disk_full};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,23 +30,31 @@ impl Wal {
     }
 
     /// Flushes the buffered records. Returns `None` if they are written, or a channel that signals this if it takes
-    /// more than one system call. While the disk is full, only a caller that `has_changed` data waits.
+    /// more than one system call. While the WAL [is stalled](Wal::set_stalled), only a caller that `has_changed` data
+    /// waits. A full disk alone is no stall: the writes in flight go to the preallocated space.
     #[inline]
     pub fn settle(&self, has_changed: bool) -> Option<oneshot::Receiver<()>> {
         let noted = self.noted.load(Ordering::Acquire);
         if self.written.load(Ordering::Acquire) >= noted { None } else { self.settle_up_to(noted, has_changed) }
     }
 
+    /// Whether some buffered records are not written yet.
+    pub fn has_buffered(&self) -> bool {
+        self.written.load(Ordering::Acquire) < self.noted.load(Ordering::Acquire)
+    }
+
     #[inline(never)]
     fn settle_up_to(&self, noted: u64, has_changed: bool) -> Option<oneshot::Receiver<()>> {
-        if self.has_threads && self.write_here(noted) || self.is_full() && !has_changed {
+        if self.has_threads && self.write_here(noted) || self.is_stalled.load(Ordering::Relaxed) && !has_changed {
             return None;
         }
         let (sender, written) = oneshot::channel();
-        let done: Done = Box::new(|| {
-            let _ = sender.send(());
-        });
-        self.append([] as [Record<&[u8]>; 0], Some(done));
+        if has_changed {
+            self.append([] as [Record<&[u8]>; 0], Some(Box::new(|| _ = sender.send(()))));
+        } else {
+            self.queue.lock().readers.push(sender);
+            self.append([] as [Record<&[u8]>; 0], None);
+        }
         Some(written)
     }
 
@@ -68,7 +76,7 @@ impl Wal {
         drop(queue);
         if let Err(error) = tail.file.write_all_at(&batch.bytes, tail.length) {
             exit_unless_disk_full(&error);
-            // From now on only clients that have changed data wait. The writer thread retries.
+            // The writer thread retries.
             self.note_full(&error);
             tail.left = Some(batch);
             return false;
@@ -81,7 +89,7 @@ impl Wal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::{RecordKind, segments};
+    use crate::wal::{RecordKind, WalSurvey, segments};
     use larder_base::ids::PartitionId;
     use std::path::Path;
     use std::thread;
@@ -95,6 +103,27 @@ mod tests {
     fn last(directory: &Path, partition: u16) -> Option<u64> {
         let records = segments(directory).unwrap().into_iter().flat_map(|segment| segment.records().unwrap());
         records.map(Result::unwrap).filter(|record| record.partition.0 == partition).map(|record| record.index).max()
+    }
+
+    #[test]
+    fn readers_wait_on_a_full_disk_until_the_wal_stalls() {
+        let dir = tempfile::tempdir().unwrap();
+        let survey = WalSurvey::take(dir.path(), Some(0), None).unwrap();
+        let wal = Wal::open_after(&survey, SyncMode::Always, false).unwrap();
+        wal.note(&record(0, 1));
+        wal.note_refusal(1);
+        let mut reader = wal.settle(false).expect("a crash would lose what it has read");
+        assert!(reader.try_recv().is_err());
+        wal.write();
+        assert_eq!((reader.try_recv(), last(dir.path(), 0)), (Ok(()), Some(1)));
+
+        wal.note(&record(0, 2));
+        let (mut reader, mut writer) = (wal.settle(false).unwrap(), wal.settle(true).unwrap());
+        wal.set_stalled(true);
+        assert!(reader.try_recv().is_ok() && wal.settle(false).is_none());
+        assert!(writer.try_recv().is_err());
+        wal.write();
+        assert_eq!((writer.try_recv(), last(dir.path(), 0)), (Ok(()), Some(2)));
     }
 
     /// Several threads buffer and flush, as cores do, while others use the writer thread and new segments are started.

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 /// Called when records are as durable as the [`SyncMode`] requires.
 pub type Done = Box<dyn FnOnce() + Send>;
@@ -80,6 +80,8 @@ pub struct Wal {
     pub(super) has_threads: bool,
     bytes: AtomicU64,
     is_full: Arc<AtomicBool>,
+    /// Whether a write has failed for lack of space, and waits for some.
+    pub(super) is_stalled: AtomicBool,
     /// How many records were [buffered](Wal::note), and how many of these are written.
     pub(super) noted: AtomicU64,
     pub(super) written: AtomicU64,
@@ -95,6 +97,8 @@ pub(super) struct Queue {
     pub(super) bytes: Vec<u8>,
     pub(super) reach: Vec<(PartitionId, u32, u64)>,
     done: Vec<Done>,
+    /// Those who wait for these records although they have changed nothing. A stall ends their wait.
+    pub(super) readers: Vec<oneshot::Sender<()>>,
     /// Pending segment rotations.
     turns: Vec<Rotation>,
     /// The number of the last buffered record.
@@ -118,6 +122,7 @@ impl Queue {
             bytes: std::mem::replace(&mut self.bytes, spare),
             reach: std::mem::take(&mut self.reach),
             done: std::mem::take(&mut self.done),
+            readers: std::mem::take(&mut self.readers),
             turns: std::mem::take(&mut self.turns),
             noted: self.noted,
             is_for_thread: std::mem::take(&mut self.is_for_thread),
@@ -174,11 +179,11 @@ impl Wal {
         let io = |source| WalError::Io { path: path_of(directory, first), source };
         let bounds = BoundsFile::open(directory, survey.close()?).map_err(io)?;
         let tail = create(directory, &bounds, first, mode).map_err(io)?;
-        let (bytes, reach, done, turns) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (bytes, reach, done, readers, turns) = Default::default();
         let wal = Self {
             directory: directory.to_owned(),
             bounds,
-            queue: Mutex::new(Queue { mode, bytes, reach, done, turns, noted: 0, is_for_thread: false }),
+            queue: Mutex::new(Queue { mode, bytes, reach, done, readers, turns, noted: 0, is_for_thread: false }),
             arrived: Condvar::new(),
             last: AtomicU64::new(first),
             files: Mutex::new(BTreeMap::from([(first, Reach::new())])),
@@ -189,6 +194,7 @@ impl Wal {
             has_threads,
             bytes: AtomicU64::new(0),
             is_full: Arc::default(),
+            is_stalled: AtomicBool::new(false),
             noted: AtomicU64::new(0),
             written: AtomicU64::new(0),
             syncing: AtomicUsize::new(0),
@@ -343,7 +349,7 @@ impl Wal {
             self.write_batch(&mut tail, &mut left);
         }
         let mut batch = self.queue.lock().take(std::mem::take(&mut tail.spare));
-        let waited = batch.done.len();
+        let waited = batch.done.len() + batch.readers.len();
         self.write_batch(&mut tail, &mut batch);
         for turn in batch.turns {
             self.begin_next(&mut tail, batch.mode, turn);
@@ -355,7 +361,7 @@ impl Wal {
     fn write_batch(&self, tail: &mut Tail, batch: &mut Queue) {
         if !batch.bytes.is_empty() {
             // Write at a fixed offset, so that a retry overwrites a partial write.
-            self.attempt(|| tail.file.write_all_at(&batch.bytes, tail.length));
+            self.attempt(&mut batch.readers, || tail.file.write_all_at(&batch.bytes, tail.length));
             // If the mode has changed, this is still a file of the mode before.
             if batch.mode == SyncMode::Always || tail.is_synced {
                 if let Err(error) = tail.file.sync_data() {
@@ -369,6 +375,7 @@ impl Wal {
         }
         self.wrote(tail, batch);
         batch.done.drain(..).for_each(|done| done());
+        wake(&mut batch.readers);
     }
 
     /// Rotates to a new segment.
@@ -379,7 +386,7 @@ impl Wal {
         }
         let mut next = turn.next.filter(|(its, next)| *its == mode && next.number > tail.number).map(|(_, next)| next);
         if next.is_none() {
-            self.attempt(|| self.create_next(mode).map(|created| next = Some(created)));
+            self.attempt(&mut Vec::new(), || self.create_next(mode).map(|created| next = Some(created)));
         }
         let Some(next) = next else { return };
         debug_assert!(next.number > tail.number, "later records go to an earlier segment");
@@ -455,12 +462,24 @@ impl Wal {
         }
     }
 
-    /// Retries `work` while the disk is full.
-    fn attempt(&self, mut work: impl FnMut() -> io::Result<()>) {
+    /// Retries `work` while the disk is full. The `readers` do not wait for that.
+    fn attempt(&self, readers: &mut Vec<oneshot::Sender<()>>, mut work: impl FnMut() -> io::Result<()>) {
         while let Err(error) = work() {
             exit_unless_disk_full(&error);
             self.note_full(&error);
+            self.set_stalled(true);
+            wake(readers);
             thread::sleep(FULL_PAUSE);
+        }
+        self.set_stalled(false);
+    }
+
+    /// Records whether writing waits for disk space. Meanwhile, reads go on without the records that are not written.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
+        if is_stalled {
+            let mut readers = std::mem::take(&mut self.queue.lock().readers);
+            wake(&mut readers);
         }
     }
 
@@ -481,7 +500,7 @@ impl Wal {
         loop {
             thread::sleep(SYNC_PERIOD);
             // Flush buffered records that no client waits for. On a full disk, this also checks for free space.
-            if self.is_full() || self.written.load(Ordering::Acquire) < self.noted.load(Ordering::Acquire) {
+            if self.is_full() || self.has_buffered() {
                 self.append([] as [Record<&[u8]>; 0], None);
             }
             // The writer thread holds the lock while it waits for disk space.
@@ -499,6 +518,10 @@ impl Wal {
             }
         }
     }
+}
+
+fn wake(readers: &mut Vec<oneshot::Sender<()>>) {
+    readers.drain(..).for_each(|reader| _ = reader.send(()));
 }
 
 /// Returns if a write failed because the disk is full. Any other failure ends the process: the state of the disk is
