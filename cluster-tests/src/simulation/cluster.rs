@@ -55,6 +55,8 @@ pub struct Cluster {
     connections: AtomicU64,
     disks: AtomicU64,
     over: AtomicBool,
+    /// How many nodes are asking for the stop permit, or restarting with it.
+    pub stops: AtomicU64,
 }
 
 /// Peer ports are numbered from here; each new address takes the next one.
@@ -88,6 +90,7 @@ impl Cluster {
             connections: AtomicU64::new(0),
             disks: AtomicU64::new(0),
             over: AtomicBool::new(false),
+            stops: AtomicU64::new(0),
         });
         let watched = Arc::clone(&cluster);
         spawn_on(ENV, async move {

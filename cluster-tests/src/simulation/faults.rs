@@ -15,6 +15,7 @@ use larder_metadata::MetadataCommand;
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 factors! {
@@ -551,7 +552,12 @@ pub(super) fn drain(cluster: &Arc<Cluster>, no: NodeNo) {
 fn stop_two(cluster: &Arc<Cluster>) {
     record_fault(cluster, "two nodes ask for the stop permit");
     for (index, no) in cluster.running().into_iter().take(2) {
-        spawn_on(ENV, stop(Arc::clone(cluster), index, no));
+        let cluster = Arc::clone(cluster);
+        cluster.stops.fetch_add(1, Ordering::Relaxed);
+        spawn_on(ENV, async move {
+            stop(Arc::clone(&cluster), index, no).await;
+            cluster.stops.fetch_sub(1, Ordering::Relaxed);
+        });
     }
 }
 

@@ -12,6 +12,7 @@ use larder_replication::partition::{Partition, Role};
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// How long a cluster may take to settle once the faults are over.
 const SETTLE_MS_MAX: u64 = 90_000;
@@ -51,7 +52,7 @@ impl Cluster {
         loop {
             sleep(ms(50)).await;
             has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
-            let reason = self.unsettled_reason().or_else(|| self.unfinished_migration()).or_else(|| self.full_disk());
+            let reason = self.unsettled_reason().or_else(|| self.unfinished_migration()).or_else(|| self.late_fault());
             let Some(reason) = reason else { return Ok(()) };
             if self.network.judge.is_broken() {
                 return Ok(());
@@ -138,8 +139,11 @@ impl Cluster {
         }
     }
 
-    /// This fault ends by its own timer, which may be later than the load.
-    fn full_disk(&self) -> Option<String> {
+    /// These faults end by themselves, which may be later than the load.
+    fn late_fault(&self) -> Option<String> {
+        if self.stops.load(Ordering::Relaxed) > 0 {
+            return Some("a node is about to stop".into());
+        }
         let is_full = |index: usize| self.disk(index).is_some_and(|disk| disk.counts_as_full());
         let (_, no) = self.running().into_iter().find(|(index, _)| is_full(*index))?;
         Some(format!("the disk of node {no} is full"))
