@@ -103,8 +103,8 @@ impl Inbox {
         proposed.push(Arc::downgrade(waiting));
     }
 
-    /// Fails all pending writes, after a long time without a quorum. openraft keeps appended entries for as long as it
-    /// leads, so their outcome is reported as unknown now. Sub-batches that were not appended are refused.
+    /// Fails all pending writes, during a resync or after a long time without a quorum. openraft keeps appended entries
+    /// for as long as it leads, so their outcome is reported as unknown now. The other sub-batches are refused.
     pub fn give_up(&self) {
         for waiting in self.proposed.lock().iter().filter_map(Weak::upgrade) {
             waiting.answer_all(|| SubBatchOutcome::Uncertain);

@@ -220,6 +220,26 @@ async fn a_replica_that_has_discarded_its_items_resyncs_when_entries_come() {
 }
 
 #[tokio::test]
+async fn writes_do_not_wait_for_the_resync_of_a_leader() {
+    let wire = Arc::new(Wire::default());
+    let groups = three_replicas(&wire).await;
+    let leader = write(&groups, "before", "1").await;
+    let _no_snapshot = Arc::clone(&leader.host.snapshot_permits).try_acquire_owned().unwrap();
+    drop(leader.partition().lock().discard_items(u64::MAX));
+    let [appended, queued] = ["appended", "queued"].map(|key| {
+        let partition = Arc::clone(leader.partition());
+        async move { propose(&partition, &["set", key, "2"]).await }
+    });
+    let appended = tokio::spawn(appended);
+    until(|| leader.resync.is_waiting().then_some(())).await;
+    let (queued, ()) = tokio::join!(biased; queued, leader.run_housekeeping());
+    assert!(matches!(queued, SubBatchOutcome::Refused(_)), "{queued:?}");
+    assert!(matches!(appended.await.unwrap(), SubBatchOutcome::Uncertain));
+    assert!(leader.resync.is_waiting());
+    futures::future::join_all(groups.iter().map(|group| group.stop())).await;
+}
+
+#[tokio::test]
 async fn a_new_leader_is_announced_at_once() {
     let wire = Arc::new(Wire::default());
     let partition = partition(Role::Solo);

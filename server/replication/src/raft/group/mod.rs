@@ -363,6 +363,10 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.receiver.lock().expire((self.host.env.boot_ns)());
         discard::resync_if_overtaken(self);
         self.request_resync();
+        // No entry in flight is applied until the resync ends, and the inbox would wait behind them.
+        if self.resync.is_waiting() {
+            self.inbox.give_up();
+        }
         if self.host.budget.knows_limits() {
             let followers = if self.leads() { self.others() } else { Vec::new() };
             *self.partition.footprint.followers.lock() = followers.iter().map(|replica| replica.node).collect();

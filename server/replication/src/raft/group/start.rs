@@ -94,6 +94,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             partition: Arc::clone(&group.partition),
             inbox: Arc::clone(&group.inbox),
             host: Arc::clone(&group.host),
+            resync: Arc::clone(&group.resync),
             seed,
         };
         drop(RT::spawn(proposer::run(proposer)));

@@ -17,11 +17,12 @@ mod decisions;
 use super::group::GroupHost;
 use super::inbox::Inbox;
 use super::machine::Machine;
+use super::resync::Resync;
 use super::types::{GroupTypes, SubBatchResponder};
-use crate::partition::Partition;
 use crate::partition::entry::{LeaderId, Mutations};
 use crate::partition::proposals::Proposals;
 use crate::partition::speculation::SpeculationOutcome;
+use crate::partition::{Partition, Refusal};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use crate::persistence_hooks::write_gate;
 use admission::{Admission, Proposal};
@@ -50,6 +51,7 @@ pub(super) struct Proposer<RT: AsyncRuntime> {
     pub partition: Arc<Partition>,
     pub inbox: Arc<Inbox>,
     pub host: Arc<GroupHost>,
+    pub resync: Arc<Resync>,
     pub seed: u64,
 }
 
@@ -140,6 +142,10 @@ impl<RT: AsyncRuntime> Proposer<RT> {
             }
         }
         let Some(mut builder) = state.admission.next_entry(leader.term) else { return Flow::EndRound };
+        // A leader that resyncs is about to hand over, and could not answer what it appends.
+        if self.resync.is_waiting() {
+            builder.refuse_writes(Refusal::NotLeader(None));
+        }
         if leader.node_id == *self.raft.node_id()
             && let Some(refusal) =
                 write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes, builder.is_order())
