@@ -9,7 +9,7 @@ use crate::partition::{PartitionState, Role};
 use crate::raft::receiver::Replacement;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
-use larder_keyspace::reclaim;
+use larder_keyspace::{Extent, reclaim};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
@@ -75,8 +75,8 @@ pub(super) async fn make_room<RT: AsyncRuntime>(group: &Group<RT>) {
         let Some(Replacement { from, index, shape, .. }) = replacement() else { return };
         let (vote, extent) = (group.raft.server_metrics().borrow_watched().vote, state.keyspace.extent());
         let follows_sender = vote.committed && vote.leader_id.node_id == from.pack();
-        // A sibling may need the keys of a merge or split, and a quarantine may end with the items that are here.
-        let is_needed = extent.is_in_transit() || extent.is_elsewhere() || state.panic_mark().is_some();
+        // A sibling may need this replica's part in a merge, and a quarantine may end with the items that are here.
+        let is_needed = matches!(extent, Extent::Closed | Extent::Nothing) || state.panic_mark().is_some();
         let is_stale = state.applied.is_some_and(|id| id.index < index);
         let is_running = matches!(state.role, Role::Follower(_)) && !group.stopped.load(Ordering::SeqCst);
         if !(follows_sender && is_stale && is_running && !is_needed) {
