@@ -425,6 +425,24 @@ async fn a_change_that_was_called_off_does_not_happen() {
     second.stop().await;
 }
 
+/// The leader still knows how far such a learner once was.
+#[tokio::test]
+async fn a_learner_that_was_discarded_does_not_become_a_voter() {
+    let wire = Arc::new(Wire::default());
+    let first = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
+    let second = start(&wire, replica(2, 1), partition(Role::Absent), Start::Empty).await;
+    until(|| first.settled()).await;
+    let added = first.raft().add_learner(replica(2, 1).pack(), (), false).await.unwrap().log_id;
+    until(|| first.progress().iter().all(|one| one.matched >= Some(added.index)).then_some(())).await;
+    wire.groups.lock().remove(&NodeNo(2));
+    second.stop().await;
+    let both = BTreeSet::from([replica(1, 1), replica(2, 1)]);
+    let change = first.change_voters((added.leader_id.term, added.index), &both, false, Duration::ZERO);
+    assert_eq!(tokio::time::timeout(Duration::from_secs(20), change).await, Ok(Err(MembershipError::Behind)));
+    write(&[Arc::clone(&first)], "after", "1").await;
+    first.stop().await;
+}
+
 /// A leader that is left as the only voter answers reads alone again, however long ago others last answered it.
 #[tokio::test]
 async fn a_sole_voter_keeps_its_lease() {

@@ -121,11 +121,13 @@ impl<RT: AsyncRuntime> Group<RT> {
             _ => {}
         }
         let added: BTreeSet<ReplicaId> = target.difference(&voters).copied().collect();
+        let mut added_at = 0;
         for replica in &added {
-            self.raft.add_learner(replica.pack(), (), false).await.map_err(|error| other(&error))?;
+            let entry = self.raft.add_learner(replica.pack(), (), false).await.map_err(|error| other(&error))?;
+            added_at = entry.log_id.index;
         }
         // Do not wait for voters that stay: one of them may be unreachable, and a majority is enough.
-        self.until_caught_up(&added, timeout).await?;
+        self.until_caught_up(&added, added_at, timeout).await?;
         let is_replaced = || self.reshapes.load(Ordering::Acquire) != turn;
         if voters != *target {
             durable_quorum::until_on_disks(self, target, &added, timeout, is_replaced).await?;
@@ -151,8 +153,14 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(())
     }
 
-    /// Waits until learners have caught up, as long as they respond.
-    async fn until_caught_up(&self, added: &BTreeSet<ReplicaId>, timeout: Duration) -> Result<(), MembershipError> {
+    /// Waits until learners have caught up, as long as they respond. Each must have the entry at `added_at`: a learner
+    /// of a cancelled change may have been discarded since it last acknowledged, and would be a dead voter.
+    async fn until_caught_up(
+        &self,
+        added: &BTreeSet<ReplicaId>,
+        added_at: u64,
+        timeout: Duration,
+    ) -> Result<(), MembershipError> {
         let begun = RT::Instant::now();
         let mut last_progress = begun;
         let mut metrics = self.raft.data_metrics();
@@ -162,7 +170,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 let last = now.last_log.map_or(0, |id| id.index);
                 let caught_up = added.iter().all(|replica| {
                     let matched = now.replication.as_ref().and_then(|all| all.get(&replica.pack()).copied().flatten());
-                    matched.is_some_and(|id| id.index + 64 >= last)
+                    matched.is_some_and(|id| id.index >= added_at && id.index + 64 >= last)
                 });
                 if caught_up {
                     return Ok(());
