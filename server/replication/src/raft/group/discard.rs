@@ -77,6 +77,8 @@ pub(super) async fn make_room<RT: AsyncRuntime>(group: &Group<RT>) {
         let follows_sender = vote.committed && vote.leader_id.node_id == from.pack();
         // A sibling may need this replica's part in a merge, and a quarantine may end with the items that are here.
         let is_needed = matches!(extent, Extent::Closed | Extent::Nothing) || state.panic_mark().is_some();
+        // A snapshot from before a split has no keys, so the majority that has reported its entry may have none either.
+        let is_needed = is_needed || extent == Extent::Returned && shape.map_epoch <= state.keyspace.map_epoch();
         let is_stale = state.applied.is_some_and(|id| id.index < index);
         let is_running = matches!(state.role, Role::Follower(_)) && !group.stopped.load(Ordering::SeqCst);
         if !(follows_sender && is_stale && is_running && !is_needed) {
