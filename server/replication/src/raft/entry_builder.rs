@@ -168,7 +168,7 @@ impl Queue {
         rest.into_iter().rev().for_each(|sub_batch| self.waiting.push_front(sub_batch));
     }
 
-    /// Refuses all sub-batches, since this replica no longer proposes.
+    /// Refuses all sub-batches, since this replica cannot commit them.
     pub(super) fn refuse_all(self) {
         self.deferred.into_iter().for_each(EntryBuilder::refuse);
         for sub_batch in self.waiting.into_iter().chain(self.long).chain(self.held_back) {

@@ -24,6 +24,8 @@ pub struct Inbox {
     pub(super) window: InFlightWindow,
     /// The reply slots of entries that are not answered yet, for [`Inbox::give_up`].
     proposed: Mutex<Vec<Weak<ReplySlots>>>,
+    /// Set by [`Inbox::give_up`] for the proposer, which holds sub-batches of its own.
+    gave_up: AtomicBool,
     closed: AtomicBool,
     pub(super) handover: Handover,
 }
@@ -110,6 +112,13 @@ impl Inbox {
             waiting.answer_all(|| SubBatchOutcome::Uncertain);
         }
         self.refuse_all();
+        self.gave_up.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    /// Whether [`Inbox::give_up`] was called since the last time this was.
+    pub(super) fn take_gave_up(&self) -> bool {
+        self.gave_up.load(Ordering::Relaxed) && self.gave_up.swap(false, Ordering::Acquire)
     }
 
     pub(super) fn refuse_all(&self) {

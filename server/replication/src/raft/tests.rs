@@ -226,15 +226,18 @@ async fn writes_do_not_wait_for_the_resync_of_a_leader() {
     let leader = write(&groups, "before", "1").await;
     let _no_snapshot = Arc::clone(&leader.host.snapshot_permits).try_acquire_owned().unwrap();
     drop(leader.partition().lock().discard_items(u64::MAX));
-    let [appended, queued] = ["appended", "queued"].map(|key| {
+    // The proposer takes the long write out of the inbox, and keeps it for an entry of its own.
+    let long_bytes = leader.host.budget.entry_bytes_max();
+    let [appended, long, queued] = [("appended", 1), ("long", long_bytes), ("queued", 1)].map(|(key, bytes)| {
         let partition = Arc::clone(leader.partition());
-        async move { propose(&partition, &["set", key, "2"]).await }
+        async move { propose(&partition, &["set", key, &"2".repeat(bytes)]).await }
     });
-    let appended = tokio::spawn(appended);
+    let early = tokio::spawn(futures::future::join(appended, long));
     until(|| leader.resync.is_waiting().then_some(())).await;
     let (queued, ()) = tokio::join!(biased; queued, leader.run_housekeeping());
     assert!(matches!(queued, SubBatchOutcome::Refused(_)), "{queued:?}");
-    assert!(matches!(appended.await.unwrap(), SubBatchOutcome::Uncertain));
+    let early = early.await.unwrap();
+    assert!(matches!(early, (SubBatchOutcome::Uncertain, SubBatchOutcome::Refused(_))), "{early:?}");
     assert!(leader.resync.is_waiting());
     futures::future::join_all(groups.iter().map(|group| group.stop())).await;
 }

@@ -92,8 +92,12 @@ impl Admission {
         (self.host.env.boot_ns)()
     }
 
-    /// Lets the sub-batches that had to wait be tried again.
+    /// Lets the sub-batches that had to wait be tried again, or refuses them if the group has given up on its writes.
     pub fn begin_round(&mut self) {
+        if self.inbox.take_gave_up() {
+            std::mem::take(&mut self.queue).refuse_all();
+            self.memory_waits = [None, None];
+        }
         self.pause = Pause::UntilWoken;
         self.queue.set_entry_bytes_max(self.host.budget.entry_bytes_max());
         self.queue.begin_round();
