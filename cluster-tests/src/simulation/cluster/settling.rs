@@ -37,7 +37,8 @@ impl Cluster {
             let peer = &state.nodes[lost].peer;
             state.nodes.values().any(|node| node.no > *lost && node.peer == *peer)
         };
-        for no in state.nodes.keys().copied().filter(|no| !exists(no) && (is_stuck || !is_replaced(no))) {
+        let members = state.nodes.values().filter(|node| !node.state.is_gone()).map(|node| node.no);
+        for no in members.filter(|no| !exists(no) && (is_stuck || !is_replaced(no))) {
             self.network.judge.note(|| format!("an operator removes node {no}"));
             let command = MetadataCommand::SetNodeState { no, state: NodeState::Down };
             let _ = self.metadata.propose(None, command).await;
@@ -46,10 +47,11 @@ impl Cluster {
 
     /// Waits until the cluster has settled; `Err` says why it did not.
     pub async fn settle(&self) -> Result<(), String> {
-        self.remove_the_lost().await;
         let deadline_ns = current().now_ns() + SETTLE_MS_MAX * 1_000_000;
         let mut has_raised_limits = false;
         loop {
+            // A majority may turn out to be lost only once a restarted node has read its disk.
+            self.remove_the_lost().await;
             sleep(ms(50)).await;
             has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
             let reason = self.unsettled_reason().or_else(|| self.unfinished_migration()).or_else(|| self.late_fault());
