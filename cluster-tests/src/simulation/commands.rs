@@ -50,8 +50,9 @@ fn words(command: &Command) -> Vec<String> {
         (KeyKind::Json, Append(_)) => ("JSON.STRAPPEND", format!(".value \"{value}\"")),
         (KeyKind::Json, Delete) => ("JSON.DEL", value),
         (KeyKind::Bloom, Get) => ("BF.EXISTS", member.into()),
-        // The filter is so small that it soon gets further layers.
-        (KeyKind::Bloom, _) => ("BF.INSERT", format!("CAPACITY 8 ERROR 0.000000001 ITEMS {member}")),
+        // The filter is so small that it soon gets further layers. The model allows no false positive, and such small
+        // layers far exceed their error rate: at 1e-9, eight of the members can set all bits of a ninth.
+        (KeyKind::Bloom, _) => ("BF.INSERT", format!("CAPACITY 8 ERROR 1e-100 ITEMS {member}")),
         (KeyKind::Memcached, Get) if command.number.is_multiple_of(5) => ("MC.TOUCH", "0".into()),
         (KeyKind::Memcached, Get) => ("MC.GET", value),
         (KeyKind::Memcached, Set(_)) => ("MC.SET", format!("{value} {} 0", flags_of(value.as_bytes()))),
