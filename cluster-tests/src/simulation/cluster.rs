@@ -409,7 +409,8 @@ impl Cluster {
         refused.into_iter().for_each(|index| self.kill(index));
         for (index, no) in self.running() {
             let left = latest_state.nodes.get(&no).is_none_or(|node| node.state == NodeState::Left);
-            if left && self.metadata.state(no).nodes.get(&no).is_none_or(|node| node.state == NodeState::Left) {
+            let knows = || self.metadata.state(no).nodes.get(&no).is_none_or(|node| node.state == NodeState::Left);
+            if left && (knows() || self.network.is_dismissed(no)) {
                 self.retire(index);
                 self.network.judge.note(|| format!("node {no} has left and stops"));
             }

@@ -78,12 +78,22 @@ struct State {
     sought: BTreeMap<NodeNo, BTreeMap<NodeNo, u16>>,
     /// The peer addresses that each node has learned from announcements.
     announced: BTreeMap<NodeNo, AnnouncedAddresses>,
+    /// The nodes that each node knows to be forgotten. It has no link to them.
+    forgotten: BTreeMap<NodeNo, BTreeSet<NodeNo>>,
+    /// The nodes that a peer has told that they are forgotten.
+    dismissed: BTreeSet<NodeNo>,
 }
 
 impl State {
     /// Whether no message gets through in this direction.
     fn is_cut(&self, from: NodeNo, to: NodeNo) -> bool {
-        from != to && (self.is_partitioned(from, to) || !self.is_found(from.min(to), from.max(to)))
+        let is_refused = self.refuses(from, to) || self.refuses(to, from);
+        from != to && (self.is_partitioned(from, to) || is_refused || !self.is_found(from.min(to), from.max(to)))
+    }
+
+    /// Whether node `by` refuses a link to node `no`.
+    fn refuses(&self, by: NodeNo, no: NodeNo) -> bool {
+        self.forgotten.get(&by).is_some_and(|forgotten| forgotten.contains(&no))
     }
 
     /// Whether a network partition blocks this direction.
@@ -121,6 +131,8 @@ impl Network {
             addresses: BTreeMap::new(),
             sought: BTreeMap::new(),
             announced: BTreeMap::new(),
+            forgotten: BTreeMap::new(),
+            dismissed: BTreeSet::new(),
         };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -145,22 +157,36 @@ impl Network {
     }
 
     /// Makes node `no` look for its peers at the addresses in the metadata state, or at those that were announced to
-    /// it.
+    /// it. It closes its links to forgotten nodes.
     pub fn seek(&self, no: NodeNo, state: &MetadataState) {
         let mut this = self.state.lock();
         let places = this.announced.entry(no).or_default().places(state);
         let sought: BTreeMap<_, _> = dial_targets(places).into_iter().map(|(other, peer)| (other, peer.port)).collect();
-        if this.sought.get(&no) != Some(&sought) {
+        let forgotten: BTreeSet<_> =
+            this.addresses.keys().copied().filter(|other| state.is_forgotten(*other)).collect();
+        if this.sought.get(&no) != Some(&sought) || this.forgotten.get(&no) != Some(&forgotten) {
             this.sought.insert(no, sought);
+            this.forgotten.insert(no, forgotten);
             drop(this);
             self.note_links();
         }
     }
 
     /// A node that has started again announces its address to all nodes that it can reach, and they send it the
-    /// addresses of the others.
+    /// addresses of the others, or tell it that it is forgotten.
     pub fn introduce(&self, place: &MemberAddress, metadata: &MetadataGroup) {
-        self.answering(place.no).into_iter().for_each(|other| self.exchange(place, other, metadata));
+        for other in self.answering(place.no) {
+            if metadata.state(other).is_forgotten(place.no) {
+                self.state.lock().dismissed.insert(place.no);
+            } else {
+                self.exchange(place, other, metadata);
+            }
+        }
+    }
+
+    /// Whether a peer has told the node that it is forgotten.
+    pub fn is_dismissed(&self, no: NodeNo) -> bool {
+        self.state.lock().dismissed.contains(&no)
     }
 
     /// Exchanges addresses with one node.

@@ -259,6 +259,12 @@ impl MetadataState {
         self.nodes.values().all(|node| node.no == no || node.state.is_gone())
     }
 
+    /// Whether node `no` has left and its record is deleted. A node with a higher number than any in this state is not
+    /// forgotten: it may have joined since.
+    pub fn is_forgotten(&self, no: NodeNo) -> bool {
+        no <= self.last_node && !self.nodes.contains_key(&no)
+    }
+
     /// Whether every member that has not left and is not dead supports `level`.
     pub fn all_know(&self, level: FeatureLevel) -> bool {
         self.too_old_for(level).is_none()

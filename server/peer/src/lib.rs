@@ -449,6 +449,11 @@ impl Peers {
         self.links.nodes()
     }
 
+    /// Closes the links to the nodes that are `unwanted`, whichever side has dialed them.
+    pub fn disconnect(&self, unwanted: impl Fn(NodeNo) -> bool) {
+        self.links.close(|node, _| unwanted(node));
+    }
+
     /// The number of connections of all links.
     pub fn connections(&self) -> usize {
         self.links.connections()

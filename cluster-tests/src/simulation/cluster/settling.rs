@@ -175,6 +175,9 @@ impl Cluster {
                 state => return Some(format!("node {} is {state:?}, running: {runs}", node.no)),
             }
         }
+        if let Some(node) = nodes.iter().find(|node| state.is_forgotten(node.member.me.node)) {
+            return Some(format!("node {} has not learned that it has left", node.member.me.node));
+        }
         if state.keys.under_way {
             return Some(format!("a merge or split is under way: {:?}", state.keys));
         }

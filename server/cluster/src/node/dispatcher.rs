@@ -120,7 +120,8 @@ impl PeerService for PeerDispatcher {
                 "incarnation {} of the node is over, {} is known",
                 other.incarnation.0, record.incarnation.0
             )),
-            // Unknown node: the local metadata state may be stale.
+            None if state.is_forgotten(other.no) => Err(Refused::NotMember.to_string()),
+            // An unknown node may have joined since the local metadata state.
             _ => Ok(()),
         }
     }
@@ -140,6 +141,10 @@ impl PeerService for PeerDispatcher {
 
     fn link_changed(&self, node: NodeNo, up: bool) {
         larder_base::activity::note_now();
+        if up {
+            // The node may have been forgotten during its handshake.
+            self.addresses.disconnect_forgotten();
+        }
         if let Some(this) = self.node.get() {
             this.member.messages.link_changed(node);
         }
@@ -311,10 +316,8 @@ impl ControlHandler {
     /// Answers a restarted member with the addresses of the others, and records its address for members that ask later.
     async fn answer_returned(&self, place: MemberAddress, state: &MetadataState) -> ControlReply {
         let record = state.nodes.get(&place.no);
-        // A node with a higher number may have joined while this one was away.
-        let gone = record
-            .map_or(place.no <= state.last_node, |record| record.name != self.from.name || record.state.is_gone());
-        if gone {
+        let is_gone = record.is_some_and(|record| record.name != self.from.name || record.state.is_gone());
+        if is_gone || state.is_forgotten(place.no) {
             return ControlReply::Gone(Refused::NotMember.to_string());
         }
         if let Some(record) = record.filter(|record| is_over(record, &self.from)) {

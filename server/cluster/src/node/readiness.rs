@@ -154,7 +154,9 @@ impl ClusterNode {
     /// serves the clients that it has.
     pub fn wants_clients(&self) -> Result<(), String> {
         match self.metadata.state().nodes.get(&self.no()).map(|record| record.state) {
-            Some(NodeState::Draining) => Err("this node is being drained".into()),
+            Some(NodeState::Draining) if self.addresses.removal_reason().is_none() => {
+                Err("this node is being drained".into())
+            }
             Some(NodeState::Left) => Err("this node was drained: it holds nothing any more and may be stopped".into()),
             _ => self.serves(),
         }

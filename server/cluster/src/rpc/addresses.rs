@@ -130,6 +130,14 @@ impl MemberAddresses {
     /// See [`PeerLinks::link`].
     pub fn link(&self) {
         self.peers.set_members(&dial_targets(self.places()));
+        self.disconnect_forgotten();
+    }
+
+    /// Closes the links to nodes that the cluster has forgotten. They get no metadata any more, so they would act on
+    /// stale state for ever. Once such a node has no link, it asks its peers, and learns that it has left.
+    pub fn disconnect_forgotten(&self) {
+        let state = self.metadata.state();
+        self.peers.disconnect(|no| state.is_forgotten(no));
     }
 }
 
