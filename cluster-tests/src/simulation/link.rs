@@ -43,6 +43,11 @@ impl Link {
                 Some(other) => network.exchange(&place, *other, &self.metadata),
                 None => network.introduce(&place, &self.metadata),
             }
+            let mut unlinked: Vec<_> = self.metadata.state(self.me).nodes.keys().copied().collect();
+            unlinked.retain(|no| *no != self.me && !linked.contains(no));
+            if let Some(member) = unlinked.get(turn % unlinked.len().max(1)) {
+                network.ask_if_forgotten(self.me, *member, &self.metadata);
+            }
         }
     }
 }

@@ -176,12 +176,17 @@ impl Network {
     /// addresses of the others, or tell it that it is forgotten.
     pub fn introduce(&self, place: &MemberAddress, metadata: &MetadataGroup) {
         for other in self.answering(place.no) {
-            if metadata.state(other).is_forgotten(place.no) {
-                self.state.lock().dismissed.insert(place.no);
-            } else {
+            if !self.ask_if_forgotten(place.no, other, metadata) {
                 self.exchange(place, other, metadata);
             }
         }
+    }
+
+    /// Node `no` asks `other` without a link. Returns whether it is told that it is forgotten.
+    pub fn ask_if_forgotten(&self, no: NodeNo, other: NodeNo, metadata: &MetadataGroup) -> bool {
+        let is_told = self.answering(no).contains(&other) && metadata.state(other).is_forgotten(no);
+        self.state.lock().dismissed.extend(is_told.then_some(no));
+        is_told
     }
 
     /// Whether a peer has told the node that it is forgotten.

@@ -175,26 +175,30 @@ fn a_drained_node_is_refused_at_once_and_gets_no_new_clients() {
 }
 
 #[test]
-fn a_node_that_was_forgotten_while_it_hung_learns_of_it() {
-    let cluster = Cluster::start(4, &[]);
-    // It has peers that dial it, and peers that it dials.
-    let (asked, hung) = (cluster[0].address(), &cluster[1]);
-    hung.signal(rustix::process::Signal::STOP);
-    wait_until("it is removed", LIMIT, || {
-        let output = run_larder(&["remove", &hung.address().to_string(), "--node", &asked.to_string()]).unwrap();
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
-    });
-    for other in [0, 2, 3] {
-        wait_until("it is forgotten", LIMIT, || match members(cluster[other].address()).len() {
+fn nodes_that_were_forgotten_while_they_hung_learn_of_it() {
+    let cluster = Cluster::start(5, &["--replicas", "5"]);
+    // They have peers that dial them, peers that they dial, and each other.
+    let (asked, hung) = (cluster[0].address(), [&cluster[1], &cluster[2]]);
+    hung.iter().for_each(|node| node.signal(rustix::process::Signal::STOP));
+    for node in hung {
+        wait_until("it is removed", LIMIT, || {
+            let output = run_larder(&["remove", &node.address().to_string(), "--node", &asked.to_string()]).unwrap();
+            if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        });
+    }
+    for other in [0, 3, 4] {
+        wait_until("they are forgotten", LIMIT, || match members(cluster[other].address()).len() {
             3 => Ok(()),
             count => Err(count),
         });
     }
-    hung.signal(rustix::process::Signal::CONT);
-    wait_until("it knows that it has left", LIMIT, || match hung.http("/readyz") {
-        Ok((503, reason)) if reason.contains("has left the cluster") => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    hung.iter().for_each(|node| node.signal(rustix::process::Signal::CONT));
+    for node in hung {
+        wait_until("it knows that it has left", LIMIT, || match node.http("/readyz") {
+            Ok((503, reason)) if reason.contains("has left the cluster") => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
     assert_eq!(say(asked, "SET k v"), "OK");
 }
 

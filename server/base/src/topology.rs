@@ -12,6 +12,9 @@ pub const PEER_PORT_OFFSET: u16 = 10_000;
 pub const PEER_PORT_QUESTION: &[u8; 32] = b" which port is for your peers?\r\n";
 /// How a client port begins its answer. The port follows.
 pub const PEER_PORT_ANSWER: &str = "-PEERPORT ";
+/// What members tell a node that the cluster has forgotten. It reports that as the reason why it is not ready.
+pub const NOT_MEMBER: &str =
+    "this node has left the cluster or was removed from it: empty its data directory to join as a new node";
 
 /// A host (name or address, without brackets) and a port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]

@@ -251,7 +251,7 @@ pub enum Refused {
         /// The highest incarnation known so far.
         known: u32,
     },
-    #[error("this node has left the cluster or was removed from it: empty its data directory to join as a new node")]
+    #[error("{}", larder_base::topology::NOT_MEMBER)]
     NotMember,
     /// A node can replace another one only if it came later to the same address.
     #[error("node {by} is not at the address of node {no}")]

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
-use larder_base::topology::HostPort;
+use larder_base::topology::{HostPort, NodeState};
 use larder_metadata::MetadataGroup;
 use larder_peer::{HandshakeError, Peers};
 use parking_lot::Mutex;
@@ -129,6 +129,22 @@ impl Discovery {
             {
                 self.addresses.note(places);
             }
+            self.ask_unlinked_member(turn).await;
+        }
+    }
+
+    /// Asks one of the members without a link whether this node has left. Nodes that were forgotten together keep their
+    /// links to each other, and none of them knows.
+    async fn ask_unlinked_member(&self, turn: usize) {
+        let mut unlinked = self.addresses.places();
+        unlinked.retain(|place| place.no != self.place.no && !self.peers.is_connected(place.no));
+        let Some(member) = unlinked.get(turn % unlinked.len().max(1)) else { return };
+        let request = ControlRequest::Returned(self.place.clone());
+        let answer = ask(&self.peers, &member.peer, &request, ANSWER_TIMEOUT).await;
+        // A node that knows that it has left stays ready while it has links.
+        let has_left = self.metadata.state().nodes.get(&self.place.no).is_some_and(|me| me.state == NodeState::Left);
+        if !has_left && let Ok((_, ControlReply::Gone(reason))) = answer {
+            self.addresses.set_removed(ClusterError::Refused(reason).to_string());
         }
     }
 

@@ -134,7 +134,7 @@ impl MemberAddresses {
     }
 
     /// Closes the links to nodes that the cluster has forgotten. They get no metadata any more, so they would act on
-    /// stale state for ever. Once such a node has no link, it asks its peers, and learns that it has left.
+    /// stale state for ever. Such a node asks the members that it has no link to, and learns that it has left.
     pub fn disconnect_forgotten(&self) {
         let state = self.metadata.state();
         self.peers.disconnect(|no| state.is_forgotten(no));
