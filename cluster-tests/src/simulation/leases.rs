@@ -8,7 +8,7 @@
 use super::cluster::Cluster;
 use super::extras::{Stream, TAGS, Words, ask_words};
 use super::node::Connection;
-use super::runtime::{Handle, Sim};
+use super::runtime::{Handle, Sim, current};
 use crate::process::Value;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
@@ -77,7 +77,13 @@ impl Client {
     }
 
     async fn say(&mut self, line: String) -> Option<Value> {
-        self.call(line.split(' ').map(str::to_owned).collect()).await
+        let sent = current().now_ns() as f64 / 1e9;
+        let reply = self.call(line.split(' ').map(str::to_owned).collect()).await;
+        self.cluster.network.judge.note(|| {
+            let texts = |reply: &Value| (reply.text(), reply.elements().iter().map(Value::text).collect::<Vec<_>>());
+            format!("client {line} -> {:?} (from {sent:.6})", reply.as_ref().map(texts))
+        });
+        reply
     }
 
     async fn write(&mut self, row: usize) -> Option<()> {

@@ -207,6 +207,24 @@ fn new_partitions_hide_tagged_keys_while_a_feed_is_down() {
 }
 
 #[test]
+fn thousands_of_keys_are_invalidated_while_keys_migrate() {
+    const NAMED: usize = 4096;
+    let cluster = Cluster::start(3, &["--keys", "spread", "--partitions", "3"]);
+    let mut client = cluster[0].connect().unwrap();
+    let words = |keys: std::ops::Range<usize>, value| keys.map(|key| format!(" key:{key}{value}")).collect::<String>();
+    (0..100).for_each(|batch| _ = client.call(&format!("MSET{}", words(batch * 1000..(batch + 1) * 1000, " v"))));
+    let named = words(0..NAMED, "");
+    client.call("LARDER AFFINITY ADD g key:*");
+    wait_until("the keys have migrated", LIMIT, || {
+        assert_eq!(client.say(&format!("CACHE.INVALIDATE KEYS {NAMED}{named}")), "OK");
+        let groups = client.say("LARDER AFFINITY LIST JSON");
+        groups.contains("\"active\"").then_some(()).ok_or(groups)
+    });
+    assert_eq!(client.say(&format!("EXISTS{named}")), "0");
+    assert_eq!(client.say("DBSIZE"), (100_000 - NAMED).to_string());
+}
+
+#[test]
 fn a_thousand_tasks_of_the_rust_client_compute_once() {
     let (cluster, computed) = (Cluster::start(3, &[]), Arc::new(AtomicU64::new(0)));
     let (caching, node) = (Caching::ttl(LIMIT).tags(["t", "u"]).lease(LIMIT).wait(LIMIT), cluster[1].address());

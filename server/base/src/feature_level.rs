@@ -125,6 +125,9 @@ impl FeatureLevel {
     /// Queries have the syntax and plans of version 0.5, and cursors leave their content in the partitions. The
     /// metadata group alters indexes, and records the TEXT fields that all replicas index.
     pub const SEARCH_FIELDS: Self = Self(5);
+    /// A partition ends an open invalidation when one of its keys migrates away, and an invalidation of keys may go to
+    /// all partitions.
+    pub const MIGRATED_INVALIDATIONS: Self = Self(5);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.

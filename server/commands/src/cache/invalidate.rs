@@ -65,5 +65,5 @@ pub fn parse(args: Args<'_>, seed: HashSeed, level: FeatureLevel) -> Result<Inva
         (b"TAGGED", _) => (Target::Tagged, at + 1),
         _ => return Err(CommandError::Syntax),
     };
-    if end == args.len() { Ok(Invalidation { target, keeps_stale: at == 2 }) } else { Err(CommandError::Syntax) }
+    if end == args.len() { Ok(Invalidation::new(target, at == 2)) } else { Err(CommandError::Syntax) }
 }

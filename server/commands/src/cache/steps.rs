@@ -19,7 +19,7 @@ use larder_engine::exec::events::Event;
 use larder_engine::internal::PROBE_ID;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::{CommandError, CommandSpec, Context, Fanout, Handler};
-use larder_keyspace::cache::{FEEDS_MAX, Freshness, Invalidation, Target, Ticket};
+use larder_keyspace::cache::{FEEDS_MAX, Freshness, Invalidation, Ticket};
 use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -70,7 +70,7 @@ pub static AWAIT_LEASE: CommandSpec = CommandSpec {
     ..STEP
 };
 
-/// INVALIDATE id invalidation. It stays open unless the id is 0. Replies 0 if it does not own one of the keys.
+/// INVALIDATE id invalidation. It stays open unless the id is 0. Replies 0 if a key is not here but must be.
 pub static INVALIDATE: CommandSpec = CommandSpec {
     name: "invalidate",
     id: 0xFF22,
@@ -82,7 +82,7 @@ pub static INVALIDATE: CommandSpec = CommandSpec {
     ..STEP
 };
 
-/// CLOSE id. Replies 0 if the invalidation has not been open all the time.
+/// CLOSE id. Replies 0 if the invalidation has not been open all the time, or one of its keys has migrated.
 pub static CLOSE: CommandSpec = CommandSpec {
     name: "close",
     id: 0xFF23,
@@ -233,7 +233,7 @@ fn invalidate(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     let (invalidation, keyspace) =
         (Invalidation::read(&mut ByteReader::new(&args[2])).ok_or(MALFORMED)?, &mut *context.keyspace);
     keyspace.invalidate(&invalidation, id, context.now);
-    let owns_all = !matches!(&invalidation.target, Target::Keys(keys) if !keys.iter().all(|key| keyspace.owns(key)));
+    let owns_all = invalidation.keys_to_own().all(|key| keyspace.owns(key));
     reply.integer(if owns_all { known_partitions(context) } else { 0 });
     context.changes = Some(1);
     Ok(())

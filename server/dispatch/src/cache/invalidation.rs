@@ -4,6 +4,9 @@
 //! the first, accepts new tokens again. With one phase, a new token of one partition could store what was computed from
 //! an old value of another.
 //!
+//! An invalidation of keys goes only to their owners, and restarts if one of the keys migrates. Among thousands of keys
+//! that happens at every step of a migration, so later attempts go to all partitions.
+//!
 //! Invalidations of tags skip a partition whose only replica has shut down. The metadata group records that between the
 //! phases, and the partition drops its tagged items when it starts again.
 
@@ -12,6 +15,7 @@ use crate::batch::Failure;
 use crate::fragment_replies::integer;
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};
 use larder_commands::cache::steps::{CLOSE, INVALIDATE, SET_FEED};
@@ -27,6 +31,8 @@ use std::time::Duration;
 
 /// Maximum attempts of a command. It restarts if keys have moved, or if its first phase has taken too long.
 const ATTEMPTS_MAX: usize = 16;
+/// The attempts that go only to the owners of keys. The first may fail merely because this node's key map is outdated.
+const ATTEMPTS_AT_OWNERS: usize = 2;
 /// The time that this node gets to learn that a stopped partition has started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
 
@@ -115,16 +121,26 @@ impl CacheSteps {
         self.run_steps(sender, steps.map(encode).collect()).await.into_iter().map(number).collect()
     }
 
+    /// Whether an invalidation of keys can go to all partitions.
+    fn can_broadcast(&self, holders: &Holders) -> bool {
+        let level = self.router.routes.metadata().map(|it| it.state().level);
+        holders.stopped.is_empty() && level >= Some(FeatureLevel::MIGRATED_INVALIDATIONS)
+    }
+
     /// The encoded invalidation for each partition that it concerns.
-    fn divide(&self, invalidation: &Invalidation, holders: &Holders) -> Vec<(PartitionId, Bytes)> {
+    fn divide(&self, invalidation: &Invalidation, holders: &Holders, attempt: usize) -> Vec<(PartitionId, Bytes)> {
         let encode = |invalidation: &Invalidation| {
             let mut bytes = Vec::new();
             invalidation.encode(&mut bytes);
             Bytes::from(bytes)
         };
+        let to_all = |part| (0..holders.count).map(PartitionId).zip(std::iter::repeat(part)).collect();
         let (Target::Keys(keys), true) = (&invalidation.target, holders.count > 1) else {
-            return (0..holders.count).map(PartitionId).zip(std::iter::repeat(encode(invalidation))).collect();
+            return to_all(encode(invalidation));
         };
+        if attempt >= ATTEMPTS_AT_OWNERS && self.can_broadcast(holders) {
+            return to_all(encode(&Invalidation { is_broadcast: true, ..invalidation.clone() }));
+        }
         let (map, mut owners) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
         keys.iter().for_each(|key| _ = owners.entry(map.partition_of(key)).or_default().insert(key.clone()));
         let part = |keys| encode(&Invalidation { target: Target::Keys(keys), ..*invalidation });
@@ -133,9 +149,9 @@ impl CacheSteps {
 
     pub async fn invalidate(&self, sender: Sender, invalidation: &Invalidation) -> Result<(), StepFailure> {
         let mut id = 0;
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 0..ATTEMPTS_MAX {
             let holders = self.holders();
-            let mut parts = self.divide(invalidation, &holders);
+            let mut parts = self.divide(invalidation, &holders, attempt);
             if id == 0 && parts.len() > 1 && !planted(Bug::InvalidationHasOnePhase) {
                 id = self.router.next_seed().max(1);
             }

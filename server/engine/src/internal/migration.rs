@@ -306,8 +306,15 @@ fn remove_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuff
     done(context, args.len() as u64 - 1, reply)
 }
 
+fn set_ownership(context: &mut Context<'_>, ownership: Ownership) {
+    context.keyspace.set_ownership(ownership);
+    if context.level >= FeatureLevel::MIGRATED_INVALIDATIONS {
+        context.keyspace.abandon_invalidations_of_migrated_keys(context.now);
+    }
+}
+
 fn set_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    context.keyspace.set_ownership(Ownership::decode(&args[1]).ok_or(MALFORMED)?);
+    set_ownership(context, Ownership::decode(&args[1]).ok_or(MALFORMED)?);
     if let Some(feeds) = args.get(2) {
         context.keyspace.import_feeds(feeds).ok_or(MALFORMED)?;
     }
@@ -330,7 +337,7 @@ fn repair_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
         each_database(&mut context.keyspace, |keyspace, _| {
             each_key(keyspace, |keyspace, key| removed += u64::from(!later.owns(key) && keyspace.remove(key)));
         });
-        context.keyspace.set_ownership(later);
+        set_ownership(context, later);
     }
     done(context, removed, reply)
 }

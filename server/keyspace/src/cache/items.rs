@@ -116,7 +116,7 @@ impl Region {
     }
 
     /// Hides the items of a tag or prefix, without visiting them.
-    pub(super) fn invalidate(&mut self, Invalidation { target, keeps_stale }: &Invalidation, now: UnixMs) {
+    pub(super) fn invalidate(&mut self, Invalidation { target, keeps_stale, .. }: &Invalidation, now: UnixMs) {
         debug_assert!(self.undo.is_none(), "an invalidation cannot be undone");
         let (heap, items) = (&mut self.items.heap, self.items.table.len());
         let candidates = if matches!(target, Target::Prefix(_)) { items } else { heap.annotated };

@@ -249,14 +249,29 @@ impl Keyspace {
         }
     }
 
-    /// Ends an invalidation. Returns whether it has been open all the time.
+    /// Ends an invalidation. Returns whether it has refused the tokens for all that it covers, all the time.
     pub fn close_invalidation(&mut self, id: u64, now: UnixMs) -> bool {
+        let has_its_keys = !self.has_lost_key_of(id);
         let close = |region: &mut Region| {
             let voided = region.leases.close(id, now);
             voided.iter().flatten().for_each(|key| region.watches.touch_awaited(key));
             voided.is_some()
         };
-        self.all_mut().map(close).fold(true, |all, one| all & one)
+        self.all_mut().map(close).fold(has_its_keys, |all, one| all & one)
+    }
+
+    /// Whether a key that an open invalidation names has migrated to a partition that accepts its tokens.
+    fn has_lost_key_of(&self, id: u64) -> bool {
+        self.own.leases.open_invalidation(id).is_some_and(|open| !open.keys_to_own().all(|key| self.owns(key)))
+    }
+
+    /// Ends the open invalidations that have lost a key, so that their second phase fails even if the key returns.
+    pub fn abandon_invalidations_of_migrated_keys(&mut self, now: UnixMs) {
+        for id in self.own.leases.open_ids() {
+            if self.has_lost_key_of(id) {
+                self.close_invalidation(id, now);
+            }
+        }
     }
 
     pub fn has_open_invalidations(&self) -> bool {
@@ -275,7 +290,7 @@ impl Keyspace {
     /// Drops the tagged items and the leases of all databases, since invalidations may have been lost. Returns whether
     /// there were any.
     pub fn drop_tagged(&mut self) -> bool {
-        let (invalidation, mut found) = (Invalidation { target: Target::Tagged, keeps_stale: false }, false);
+        let (invalidation, mut found) = (Invalidation::new(Target::Tagged, false), false);
         for region in self.all_mut() {
             found |= region.leases.reset();
             region.each_database(|region| {

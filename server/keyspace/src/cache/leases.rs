@@ -113,6 +113,14 @@ impl Leases {
         !self.open.is_empty()
     }
 
+    pub(super) fn open_ids(&self) -> Vec<u64> {
+        self.open.keys().copied().collect()
+    }
+
+    pub(super) fn open_invalidation(&self, id: u64) -> Option<&Invalidation> {
+        self.open.get(&id).map(|open| &open.invalidation)
+    }
+
     /// Whether nothing has ever been recorded.
     pub(super) fn is_unused(&self) -> bool {
         self.is_empty() && self.sequence == 0 && self.open.is_empty()

@@ -46,11 +46,30 @@ pub struct Invalidation {
     pub target: Target,
     /// Whether strings stay as stale values.
     pub keeps_stale: bool,
+    /// Whether an invalidation of keys goes to all partitions, like the other kinds, and not only to their owners.
+    pub is_broadcast: bool,
 }
 
+const KEEPS_STALE: u8 = 1;
+/// From feature level 5 on.
+const BROADCAST: u8 = 2;
+
 impl Invalidation {
+    pub fn new(target: Target, keeps_stale: bool) -> Self {
+        Self { target, keeps_stale, is_broadcast: false }
+    }
+
+    /// The keys that a partition must own until the second phase, since no other partition refuses their tokens.
+    pub fn keys_to_own(&self) -> impl Iterator<Item = &[u8]> {
+        let keys = match &self.target {
+            Target::Keys(keys) if !self.is_broadcast => Some(keys),
+            _ => None,
+        };
+        keys.into_iter().flatten().map(Vec::as_slice)
+    }
+
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.keeps_stale.into());
+        out.push(if self.keeps_stale { KEEPS_STALE } else { 0 } | if self.is_broadcast { BROADCAST } else { 0 });
         match &self.target {
             Target::Tags(tags) => {
                 out.push(0);
@@ -71,7 +90,7 @@ impl Invalidation {
     }
 
     pub fn read(reader: &mut ByteReader<'_>) -> Option<Self> {
-        let keeps_stale = reader.byte()? != 0;
+        let flags = reader.byte()?;
         let target = match reader.byte()? {
             0 => Target::Tags(reader.list(|it| it.varint().map(Tag))?),
             1 => Target::Tagged,
@@ -79,6 +98,6 @@ impl Invalidation {
             3 => Target::Keys(reader.list(|it| it.bytes().map(<[u8]>::to_vec))?),
             _ => return None,
         };
-        Some(Self { target, keeps_stale })
+        Some(Self { target, keeps_stale: flags & KEEPS_STALE != 0, is_broadcast: flags & BROADCAST != 0 })
     }
 }

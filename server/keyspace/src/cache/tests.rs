@@ -3,12 +3,14 @@
 use super::*;
 use crate::collections::CollectionKind;
 use crate::collections::set::SetMut;
+use crate::key_map::{KeyMap, Ownership};
 use crate::{Deadline, HashSeed, Keyspace, SnapshotLoader, ValueRef};
 use bytes::BytesMut;
 use larder_base::clock::UnixMs;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::random::SplitMix;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 const SEED: HashSeed = HashSeed([3; 16]);
 const KEYS: usize = 60;
@@ -160,7 +162,7 @@ impl Model {
             3 | 4 => Target::Keys([key].into()),
             _ => tags(&names),
         };
-        Invalidation { target, keeps_stale }
+        Invalidation::new(target, keeps_stale)
     }
 
     fn check(&self, keyspace: &mut Keyspace, now: UnixMs, seed: u64) {
@@ -258,7 +260,7 @@ fn store(keyspace: &mut Keyspace, key: &[u8], names: &[u8]) {
 }
 
 fn removal(target: Target) -> Invalidation {
-    Invalidation { target, keeps_stale: false }
+    Invalidation::new(target, false)
 }
 
 #[test]
@@ -335,6 +337,32 @@ fn an_open_invalidation_refuses_tokens_and_arrivals_until_it_is_closed_or_abando
         assert!(keyspace.redeem(b"b", token, &tagged, later));
         assert!(!keyspace.close_invalidation(5, later));
     }
+}
+
+#[test]
+fn an_invalidation_of_keys_fails_if_one_of_them_migrates_between_its_phases() {
+    let place = |keyspace: &mut Keyspace, key: &[u8], partition| {
+        let map =
+            KeyMap { version: 1, pins: [(key.to_vec(), PartitionId(partition))].into(), ..KeyMap::initial(1, SEED) };
+        keyspace.set_ownership(Ownership { partition: PartitionId(0), map: Arc::new(map) });
+    };
+    let closes_after = |change: &dyn Fn(&mut Keyspace)| {
+        let mut keyspace = Keyspace::new(SEED);
+        keyspace.invalidate(&removal(Target::Keys([b"a".to_vec(), b"b".to_vec()].into())), Some(5), 10);
+        change(&mut keyspace);
+        let closes = keyspace.close_invalidation(5, 12);
+        assert!(!keyspace.has_open_invalidations());
+        closes
+    };
+    let leave_and_return = |keyspace: &mut Keyspace, key: &[u8]| {
+        place(keyspace, key, 1);
+        keyspace.abandon_invalidations_of_migrated_keys(11);
+        place(keyspace, key, 0);
+    };
+    assert!(closes_after(&|keyspace| place(keyspace, b"other", 1)));
+    assert!(closes_after(&|keyspace| leave_and_return(keyspace, b"other")));
+    assert!(!closes_after(&|keyspace| place(keyspace, b"b", 1)));
+    assert!(!closes_after(&|keyspace| leave_and_return(keyspace, b"b")));
 }
 
 fn heartbeat(position: UnixMs) -> Heartbeat<'static> {

@@ -195,7 +195,7 @@ impl Replica {
     }
 
     pub fn invalidate(&mut self, prefix: &[u8]) {
-        let invalidation = Invalidation { target: Target::Prefix(prefix.into()), keeps_stale: self.random.one_in(2) };
+        let invalidation = Invalidation::new(Target::Prefix(prefix.into()), self.random.one_in(2));
         self.keyspace.invalidate(&invalidation, None, self.now);
     }
 
