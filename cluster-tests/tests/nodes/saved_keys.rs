@@ -107,6 +107,22 @@ fn keys_are_merged_only_when_one_checkpoint_has_all_of_them() {
 
 #[test]
 fn a_flush_is_not_undone_by_the_restore_of_moved_keys() {
+    removal_outlasts_the_restore_of_moved_keys("FLUSHALL");
+}
+
+#[test]
+fn an_invalidation_of_a_prefix_is_not_undone_by_the_restore_of_moved_keys() {
+    removal_outlasts_the_restore_of_moved_keys("CACHE.INVALIDATE PREFIX key:");
+}
+
+#[test]
+fn an_invalidation_of_keys_is_not_undone_by_the_restore_of_moved_keys() {
+    let command = (0..KEYS).fold(format!("CACHE.INVALIDATE KEYS {KEYS}"), |words, key| format!("{words} key:{key}"));
+    removal_outlasts_the_restore_of_moved_keys(&command);
+}
+
+/// Sends a command that removes all keys to a cluster that starts from checkpoints of before and after a migration.
+fn removal_outlasts_the_restore_of_moved_keys(removal: &str) {
     let mut cluster = Cluster::start(5, &["--keys", "spread"]);
     fill_and_save(&cluster[0], KEYS);
     let in_the_way: Vec<_> = (0..5).map(|node| cluster[node].data_dir().join("items.saved.new")).collect();
@@ -129,7 +145,7 @@ fn a_flush_is_not_undone_by_the_restore_of_moved_keys() {
         };
         wait_until(command, LIMIT, answer).0
     };
-    until_served("FLUSHALL");
+    until_served(removal);
     let exists = (0..KEYS).fold("EXISTS".to_owned(), |words, key| format!("{words} key:{key}"));
     assert_eq!(until_served(&exists), Value::Integer(0));
 }

@@ -109,8 +109,13 @@ impl Dispatcher {
         let placement = Arc::new(KeyPlacement::new(&router, &resolver));
         let coordinator = Arc::new(Coordinator::new(&router, &resolver, &placement, &watches));
         let waits = Arc::new(Waits::new(&router, &coordinator));
-        let cache =
-            CacheSteps { router: router.clone(), coordinator: coordinator.clone(), waits: waits.clone() }.into();
+        let cache = CacheSteps {
+            router: router.clone(),
+            coordinator: coordinator.clone(),
+            placement: placement.clone(),
+            waits: waits.clone(),
+        }
+        .into();
         let snapshots = Snapshots { router: router.clone(), resolver };
         Arc::new(Self {
             changes: Changes { router: router.clone() },

@@ -121,14 +121,17 @@ impl CacheSteps {
         self.run_steps(sender, steps.map(encode).collect()).await.into_iter().map(number).collect()
     }
 
-    /// Whether an invalidation of keys can go to all partitions.
-    fn can_broadcast(&self, holders: &Holders) -> bool {
-        let level = self.router.routes.metadata().map(|it| it.state().level);
-        holders.stopped.is_empty() && level >= Some(FeatureLevel::MIGRATED_INVALIDATIONS)
+    /// Whether an invalidation of keys goes to all partitions at this attempt.
+    fn is_broadcast(&self, invalidation: &Invalidation, holders: &Holders, attempt: usize) -> bool {
+        let level = || self.router.routes.metadata().map(|it| it.state().level);
+        attempt >= ATTEMPTS_AT_OWNERS
+            && matches!(invalidation.target, Target::Keys(_))
+            && holders.stopped.is_empty()
+            && level() >= Some(FeatureLevel::MIGRATED_INVALIDATIONS)
     }
 
     /// The encoded invalidation for each partition that it concerns.
-    fn divide(&self, invalidation: &Invalidation, holders: &Holders, attempt: usize) -> Vec<(PartitionId, Bytes)> {
+    fn divide(&self, invalidation: &Invalidation, holders: &Holders, is_broadcast: bool) -> Vec<(PartitionId, Bytes)> {
         let encode = |invalidation: &Invalidation| {
             let mut bytes = Vec::new();
             invalidation.encode(&mut bytes);
@@ -138,8 +141,8 @@ impl CacheSteps {
         let (Target::Keys(keys), true) = (&invalidation.target, holders.count > 1) else {
             return to_all(encode(invalidation));
         };
-        if attempt >= ATTEMPTS_AT_OWNERS && self.can_broadcast(holders) {
-            return to_all(encode(&Invalidation { is_broadcast: true, ..invalidation.clone() }));
+        if is_broadcast {
+            return to_all(encode(&Invalidation { is_broadcast, ..invalidation.clone() }));
         }
         let (map, mut owners) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
         keys.iter().for_each(|key| _ = owners.entry(map.partition_of(key)).or_default().insert(key.clone()));
@@ -151,7 +154,12 @@ impl CacheSteps {
         let mut id = 0;
         for attempt in 0..ATTEMPTS_MAX {
             let holders = self.holders();
-            let mut parts = self.divide(invalidation, &holders, attempt);
+            let is_broadcast = self.is_broadcast(invalidation, &holders, attempt);
+            // No partition refuses these for a key that is yet to be restored. Tagged items are never restored.
+            if is_broadcast || matches!(invalidation.target, Target::Prefix(_)) {
+                Box::pin(self.placement.until_repaired()).await.map_err(StepFailure::Failed)?;
+            }
+            let mut parts = self.divide(invalidation, &holders, is_broadcast);
             if id == 0 && parts.len() > 1 && !planted(Bug::InvalidationHasOnePhase) {
                 id = self.router.next_seed().max(1);
             }

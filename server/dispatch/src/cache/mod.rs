@@ -8,6 +8,7 @@ pub use lookup::Answer;
 
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
 use crate::coordinator::Coordinator;
+use crate::placement::KeyPlacement;
 use crate::router::Router;
 use crate::waits::Waits;
 use bytes::BytesMut;
@@ -28,6 +29,7 @@ pub struct Sender {
 pub struct CacheSteps {
     pub(crate) router: Arc<Router>,
     pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) placement: Arc<KeyPlacement>,
     pub(crate) waits: Arc<Waits>,
 }
 

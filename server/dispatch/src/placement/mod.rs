@@ -115,7 +115,7 @@ impl KeyPlacement {
         ]
     }
 
-    /// Waits until no partition may still get saved keys back, which would undo a flush.
+    /// Waits until no partition may still get saved keys back, which would undo a flush or an invalidation.
     pub async fn until_repaired(&self) -> Result<(), Failure> {
         let may_restore = |state: &Arc<MetadataState>| {
             let had_loss = state.partitions.iter().any(|record| record.last_loss.is_some());
