@@ -41,6 +41,17 @@ impl Keyspace {
         }
     }
 
+    /// Whether an eviction group would have a victim if no key were locked.
+    pub fn has_victims_once_unlocked(&mut self, group: EvictionGroup) -> bool {
+        let (transactions, mut has_victims) = (std::mem::take(&mut self.transactions), false);
+        self.victims_of(group, &mut |_| {
+            has_victims = true;
+            false
+        });
+        self.transactions = transactions;
+        has_victims
+    }
+
     /// Keys are distributed over the regions by slot, so a sample of one region is as good as a sample of all.
     pub(super) fn victims_of_samples(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         let tick = self.region(self.latest).tick;

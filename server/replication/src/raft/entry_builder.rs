@@ -265,8 +265,9 @@ mod tests {
     use super::*;
     use crate::partition::ANY_TERM;
     use crate::partition::proposals::Proposals;
-    use bytes::Bytes;
+    use bytes::{Bytes, BytesMut};
     use larder_base::ids::ClientId;
+    use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
     use tokio::sync::oneshot;
 
     fn sub_batch(bytes: usize) -> SubBatch {
@@ -312,6 +313,20 @@ mod tests {
         assert_eq!(next(&mut queue, &inbox), None);
         queue.begin_round();
         assert_eq!(next(&mut queue, &inbox), Some(vec![12]));
+        assert_eq!(next(&mut queue, &inbox), None);
+    }
+
+    #[test]
+    fn the_reads_of_a_transaction_overtake_writes_that_wait_for_memory() {
+        let (mut queue, inbox, mut fetch) = (queue(), Inbox::default(), BytesMut::new());
+        encode_words(&mut fetch, &transaction::reads::FETCH, CommandOptions::default(), [&b"id"[..], b"0", b"key"]);
+        let length = fetch.len();
+        inbox.push(sub_batch(1));
+        inbox.push(SubBatch { encoded: fetch.freeze(), grows: false, ..sub_batch(0) });
+        inbox.push(SubBatch { grows: false, ..sub_batch(2) });
+        let builder = queue.next(&inbox).unwrap();
+        queue.put_back(builder);
+        assert_eq!(next(&mut queue, &inbox), Some(vec![length]));
         assert_eq!(next(&mut queue, &inbox), None);
     }
 

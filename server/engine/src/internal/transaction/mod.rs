@@ -163,7 +163,8 @@ pub fn is_prepare(spec: &CommandSpec) -> bool {
 pub fn is_step(batch: &[u8]) -> bool {
     let mut reader = BatchReader::new(batch);
     let mut specs = std::iter::from_fn(|| Some(reader.next_command().ok()??.spec));
-    specs.find(|spec| spec.id != REQUEST_ID.id).is_some_and(|spec| (PREPARE.id..=FORGET.id).contains(&spec.id))
+    let is_step = |id| (PREPARE.id..=FORGET.id).contains(&id) || [reads::FETCH.id, reads::DRY_RUN.id].contains(&id);
+    specs.find(|spec| spec.id != REQUEST_ID.id).is_some_and(|spec| is_step(spec.id))
 }
 
 /// Whether a sub-batch only finishes transactions that are under way, and so leads to the release of locks.

@@ -178,10 +178,14 @@ impl Maintenance {
     fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
         let mut is_held_up = false;
         let has_victims = self.partitions.iter().filter(|it| short.concerns(it.id().index())).any(|partition| {
-            let state = partition.enter().filter(|state| !state.keyspace.transactions().is_exclusive());
-            // The offloaded work or the transaction will end, and may free memory.
-            is_held_up |= state.is_none();
-            state.is_some_and(|mut state| !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some())
+            let Some(mut state) = partition.enter() else {
+                // The offloaded work will end, and may free memory.
+                is_held_up = true;
+                return false;
+            };
+            // Writes wait for a transaction only if that yields victims: it may itself be waiting behind them.
+            is_held_up |= state.keyspace.transactions().is_exclusive() && state.keyspace.has_victims_once_unlocked(lot);
+            !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some()
         });
         if has_victims {
             self.note_search(short, |search| &search.only_elsewhere_ns);

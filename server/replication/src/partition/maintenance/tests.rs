@@ -3,7 +3,8 @@
 use super::*;
 use crate::partition::Partition;
 use crate::partition::PartitionTable;
-use larder_base::ids::PartitionId;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_keyspace::transactions::{Conditions, LockMode, TransactionId};
 use larder_keyspace::{Deadline, HashSeed};
 use std::collections::BTreeMap;
 
@@ -156,4 +157,24 @@ fn a_lowered_limit_takes_effect_in_slices() {
         assert!(node.set(1, key, Deadline::Clear));
     }
     assert_eq!(node.gone(1), gone);
+}
+
+#[test]
+fn eviction_waits_for_a_transaction_only_if_it_has_locked_victims() {
+    for (deadline, progress) in
+        [(Deadline::Clear, EvictionProgress::Nothing), (Deadline::At(1 << 50), EvictionProgress::Pending)]
+    {
+        let mut node = Node::new(0, &[]);
+        (0..4000).for_each(|key| assert!(node.set(0, key, deadline)));
+        for partition in node.partitions.iter() {
+            let id = TransactionId { node: NodeNo(1), incarnation: 1, number: 1 };
+            let mut state = partition.lock();
+            let conditions = Conditions { now: 0, limits: *state.keyspace.limits() };
+            state.keyspace.transactions_mut().begin(id, PartitionId(0), conditions);
+            state.keyspace.transactions_mut().lock_all(id, LockMode::Exclusive);
+        }
+        node.maintenance.configure(400_000, EvictionPolicy::VolatileLru, LfuParameters::default());
+        node.maintenance.run_pass();
+        assert_eq!(node.maintenance.evict(), progress);
+    }
 }
