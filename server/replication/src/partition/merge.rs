@@ -327,9 +327,13 @@ fn try_split(
     others: &mut [PartitionGuard<'_>],
     map_epoch: PartitionMapEpoch,
 ) -> MergeOutcome {
+    // Once snapshots from after the split arrive, waiting for the resyncs of all siblings would hold their keys twice.
+    let is_overtaken = others.iter().any(|other| other.keyspace.map_epoch() >= map_epoch);
     // A replica that has not yet applied its part of the previous merge would lose the keys that it is given.
-    let is_behind =
-        |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch.before();
+    let is_behind = |other: &PartitionGuard<'_>| {
+        let awaits_snapshot = is_overtaken && other.has_lost_track();
+        other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch.before() && !awaits_snapshot
+    };
     if first.keyspace.extent() == Extent::All && others.iter().any(is_behind) {
         return MergeOutcome::NotReady;
     }
@@ -415,6 +419,23 @@ mod tests {
             drop(is_discarded.then(|| table[0].lock().discard_items(9)));
             assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
             assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_split_does_not_wait_for_resyncs_once_a_snapshot_has_overtaken_it() {
+        for (resyncs, is_overtaken) in [(false, true), (true, false), (true, true)] {
+            let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
+            let table = PartitionTable::new([0, 1, 2].map(new));
+            for (id, epoch) in [(0, 1), (1, if is_overtaken { 2 } else { 1 })] {
+                let (shape, meta) =
+                    (KeyspaceShape::of(PartitionMapEpoch(epoch), id == 0, 3), table[id].lock().snapshot_meta());
+                table[id].install(&meta, Keyspace::of_shape(HashSeed([1; 16]), shape), 0, None).await;
+            }
+            if resyncs {
+                table[2].lock().lose_track();
+            }
+            assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), resyncs && is_overtaken);
         }
     }
 
