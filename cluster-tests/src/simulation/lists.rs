@@ -60,7 +60,8 @@ struct Client<'a> {
     number: u32,
     /// `None` once it can no longer be used.
     connection: Option<Connection>,
-    last_element: u64,
+    /// How many elements it has drawn.
+    elements: u64,
 }
 
 /// Runs one client until the workload ends.
@@ -77,7 +78,13 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
 impl<'a> Client<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         let number = cluster.next_connection() as u32;
-        Self { cluster, number, connection: None, last_element: u64::from(number) * 10_000 }
+        Self { cluster, number, connection: None, elements: 0 }
+    }
+
+    /// An element that no other transaction appends. Of each million, a client has a range of 10,000.
+    fn next_element(&mut self) -> u64 {
+        self.elements += 1;
+        self.elements / 10_000 * 1_000_000 + u64::from(self.number) * 10_000 + self.elements % 10_000
     }
 
     async fn turn(&mut self, stream: &mut Stream) {
@@ -113,8 +120,7 @@ impl<'a> Client<'a> {
             while kind > 1 && is_text(&key) {
                 key = draw_key(stream);
             }
-            self.last_element += 1;
-            let append = Step::Append { key, element: self.last_element, length: None };
+            let append = Step::Append { key, element: self.next_element(), length: None };
             all.push(match kind {
                 0 => (vec![append, self.draw_step(stream)], Form::Multi { watched: 0 }),
                 _ => (vec![append], Form::Plain),
@@ -125,11 +131,10 @@ impl<'a> Client<'a> {
     }
 
     fn draw_step(&mut self, stream: &mut Stream) -> Step {
-        let key = draw_key(stream);
-        self.last_element += 1;
+        let (key, element) = (draw_key(stream), self.next_element());
         match stream.below(2) {
             0 => Step::Read { key, list: None },
-            _ => Step::Append { key, element: self.last_element, length: None },
+            _ => Step::Append { key, element, length: None },
         }
     }
 
