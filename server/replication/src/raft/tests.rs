@@ -226,18 +226,23 @@ async fn writes_do_not_wait_for_the_resync_of_a_leader() {
     let leader = write(&groups, "before", "1").await;
     let _no_snapshot = Arc::clone(&leader.host.snapshot_permits).try_acquire_owned().unwrap();
     drop(leader.partition().lock().discard_items(u64::MAX));
-    // The proposer takes the long write out of the inbox, and keeps it for an entry of its own.
+    // The proposer takes long writes out of the inbox, and keeps each for an entry of its own. However far high latency
+    // has widened the window, the last one does not fit into it.
     let long_bytes = leader.host.budget.entry_bytes_max();
-    let [appended, long, queued] = [("appended", 1), ("long", long_bytes), ("queued", 1)].map(|(key, bytes)| {
+    let set = |key: &'static str, bytes: usize| {
         let partition = Arc::clone(leader.partition());
         async move { propose(&partition, &["set", key, &"2".repeat(bytes)]).await }
-    });
-    let early = tokio::spawn(futures::future::join(appended, long));
+    };
+    let long = futures::future::join_all((0..in_flight::ENTRIES_MAX).map(|_| set("long", long_bytes)));
+    let early = tokio::spawn(futures::future::join(set("appended", 1), long));
     until(|| leader.resync.is_waiting().then_some(())).await;
-    let (queued, ()) = tokio::join!(biased; queued, leader.run_housekeeping());
+    let (queued, ()) = tokio::join!(biased; set("queued", 1), leader.run_housekeeping());
     assert!(matches!(queued, SubBatchOutcome::Refused(_)), "{queued:?}");
     let early = early.await.unwrap();
-    assert!(matches!(early, (SubBatchOutcome::Uncertain, SubBatchOutcome::Refused(_))), "{early:?}");
+    assert!(
+        matches!((&early.0, &early.1[..]), (SubBatchOutcome::Uncertain, [.., SubBatchOutcome::Refused(_)])),
+        "{early:?}"
+    );
     assert!(leader.resync.is_waiting());
     futures::future::join_all(groups.iter().map(|group| group.stop())).await;
 }
