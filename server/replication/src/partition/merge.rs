@@ -353,8 +353,10 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
     let state = &mut **first;
     state.waiters.dismiss(Refusal::NotLeader(None), &mut state.keyspace);
     let given = if alone { (Extent::Own, map_epoch) } else { (Extent::Returned, map_epoch.before()) };
-    // A replica that is already at this epoch received its keys in a snapshot.
-    let takes = |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch;
+    // A replica at this epoch has received its keys in a snapshot, and one that has discarded its items is about to.
+    let takes = |other: &PartitionGuard<'_>| {
+        other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch && !other.has_discarded_items()
+    };
     let takers: Vec<bool> = others.iter().map(takes).collect();
     let keyspaces = others.iter_mut().zip(&takers).map(|(other, takes)| {
         other.clock = other.clock.max(state.clock);
@@ -418,6 +420,16 @@ mod tests {
             let table = merged();
             drop(is_discarded.then(|| table[0].lock().discard_items(9)));
             assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
+            assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
+        }
+    }
+
+    #[test]
+    fn a_sibling_that_has_made_room_for_its_snapshot_is_given_no_keys() {
+        for is_discarded in [false, true] {
+            let table = merged();
+            drop(is_discarded.then(|| table[1].lock().discard_items(9)));
+            assert!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)));
             assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
         }
     }
