@@ -176,7 +176,7 @@ fn a_drained_node_is_refused_at_once_and_gets_no_new_clients() {
 
 #[test]
 fn nodes_that_were_forgotten_while_they_hung_learn_of_it() {
-    let cluster = Cluster::start(5, &["--replicas", "5"]);
+    let mut cluster = Cluster::start(5, &["--replicas", "5"]);
     // They have peers that dial them, peers that they dial, and each other.
     let (asked, hung) = (cluster[0].address(), [&cluster[1], &cluster[2]]);
     hung.iter().for_each(|node| node.signal(rustix::process::Signal::STOP));
@@ -198,8 +198,18 @@ fn nodes_that_were_forgotten_while_they_hung_learn_of_it() {
             Ok((503, reason)) if reason.contains("has left the cluster") => Ok(()),
             other => Err(format!("{other:?}")),
         });
+        let status = String::from_utf8(run_larder(&["status", "--node", &node.address().to_string()]).unwrap().stdout);
+        let status = status.unwrap();
+        let warnings: Vec<&str> = status.lines().filter(|line| line.starts_with("! ")).collect();
+        assert!(matches!(warnings[..], [only] if only.contains("has left the cluster")), "{status}");
     }
     assert_eq!(say(asked, "SET k v"), "OK");
+    // Without links to the members, they would take one that has crashed for a lost majority.
+    let (former, crashed) = (cluster[1].address().to_string(), cluster[4].address().to_string());
+    cluster[4].kill();
+    let output = run_larder(&["remove", "--force-quorum", &crashed, "--node", &former]).unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("has left the cluster"), "{output:?}");
 }
 
 #[test]

@@ -31,6 +31,10 @@ pub(crate) struct Removal<'a> {
 impl Removal<'_> {
     /// See [`ClusterNode::remove`].
     pub async fn remove(&self, no: NodeNo, force_quorum: bool) -> Result<(), String> {
+        // Members refuse the links of a former member, to which that looks like a lost majority.
+        if let Some(reason) = self.addresses.removal_reason() {
+            return Err(format!("ERR this node cannot remove another: {reason}"));
+        }
         if no == self.me || (self.is_responsive)(no) {
             return Err(format!("ERR node {} is alive: drain it, or stop it first", label(&self.metadata.state(), no)));
         }

@@ -28,7 +28,6 @@ pub mod url;
 use crate::endpoint::server::Server;
 use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};
 use clap::ArgMatches;
-use larder_base::topology::NOT_MEMBER;
 use larder_client::{Address, Connection, Error, Options, Tls};
 use larder_commands::cluster::larder::{NodeStatus, Status};
 use larder_engine::node::plan::{Plan, replicas, size, when};
@@ -407,7 +406,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
                     progress.end();
                     return done(remote.json, "drained", &node, "holds nothing any more and may be stopped");
                 }
-                if let Some(reason) = status.reason.as_ref().filter(|reason| reason.contains(NOT_MEMBER)) {
+                if let Some(reason) = status.reason.as_ref().filter(|_| status.is_forgotten()) {
                     progress.end();
                     return Err(failed(format!("the node that was asked cannot report on the drain: {reason}")));
                 }

@@ -3,6 +3,7 @@
 use super::mirrors;
 use super::status::{NodeStatus, Status};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::topology::NOT_MEMBER;
 use larder_engine::node::plan::{replicas as counted, size, time};
 use larder_engine::node::{DatabaseMemory, FollowState, Repair, ReplicationSource};
 
@@ -123,10 +124,19 @@ impl Status {
             .collect()
     }
 
+    /// Whether the node that answers has been told that it is no longer a member.
+    pub fn is_forgotten(&self) -> bool {
+        self.reason.as_ref().is_some_and(|reason| reason.contains(NOT_MEMBER))
+    }
+
     /// What an operator should attend to.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
+        // Members refuse the links of a forgotten node, so its view of them is stale and no basis for advice.
+        if self.is_forgotten() {
+            return warnings;
+        }
         let unreachable = self.nodes.iter().filter(|node| !node.connected && node.state != "left");
         warnings.extend(unreachable.map(|node| self.unreachable_warning(node)));
         let unserved: Vec<String> =
