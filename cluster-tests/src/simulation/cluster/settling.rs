@@ -190,7 +190,9 @@ impl Cluster {
             loop {
                 let state = self.metadata.latest_state();
                 let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
-                if up >= count && self.unsettled_reason().is_none() {
+                // Nodes are up a moment before the placement includes them.
+                let is_placed = state.partitions.iter().all(|it| it.target.len() >= count.min(state.replicas()));
+                if up >= count && is_placed && self.unsettled_reason().is_none() {
                     return;
                 }
                 sleep(ms(20)).await;
