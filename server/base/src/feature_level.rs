@@ -128,6 +128,8 @@ impl FeatureLevel {
     /// A partition ends an open invalidation when one of its keys migrates away, and an invalidation of keys may go to
     /// all partitions.
     pub const MIGRATED_INVALIDATIONS: Self = Self(5);
+    /// A new generation passes over quarantined replicas, and records how far a sound disk has come.
+    pub const SOUND_GENERATIONS: Self = Self(5);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.

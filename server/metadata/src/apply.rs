@@ -62,17 +62,16 @@ impl MetadataState {
                 saved,
                 starts,
                 lossy,
+                sound_progress,
             } => {
                 saved.then(|| self.require(FeatureLevel::SAVED_ITEMS)).transpose()?;
                 self.check_starts(&starts)?;
-                let record = self.partitions.get(usize::from(partition)).filter(|record| self.prefers_empty(record));
-                let holders = record
-                    .map(|record| record.voters.iter().filter(|_| saved && !lossy).map(|voter| voter.node).collect());
+                let holders = self.holders(partition, saved && !lossy);
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
                 let loss_possible = may_lack && !saved || lossy;
                 let record = &mut self.partitions[usize::from(partition)];
-                record.note_start(loss_possible, holders);
+                record.note_start(loss_possible, holders, sound_progress);
                 let drops_tagged = loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS;
                 record.last_loss = drops_tagged.then_some(generation).or(record.last_loss);
                 Ok(Applied::GenerationStarted { loss_possible })
@@ -191,6 +190,13 @@ impl MetadataState {
         record.planned = None;
         self.epoch += u64::from(!planted(Bug::EpochStandsStill));
         Ok(Applied::Done)
+    }
+
+    /// The nodes that a partition may restart from, if it prefers misses to stale values: none unless they `have_all`
+    /// acknowledged writes.
+    fn holders(&self, partition: u16, have_all: bool) -> Option<Vec<NodeNo>> {
+        let record = self.partitions.get(usize::from(partition)).filter(|record| self.prefers_empty(record))?;
+        Some(record.voters.iter().filter(|_| have_all).map(|voter| voter.node).collect())
     }
 
     /// Starts a new generation of a partition. Returns whether the live replicas may lack acknowledged writes.

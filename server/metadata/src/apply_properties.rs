@@ -39,6 +39,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     saved,
                     starts: Vec::new(),
                     lossy: false,
+                    sound_progress: None,
                 }
             }),
         (0..5_u32, 0..4_u32)

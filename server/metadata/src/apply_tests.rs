@@ -82,6 +82,7 @@ fn sealed_generation(
         saved: false,
         starts: Vec::new(),
         lossy: false,
+        sound_progress: None,
     })
 }
 
@@ -338,6 +339,7 @@ fn planned_voters_may_have_taken_over() {
         saved: false,
         starts: Vec::new(),
         lossy: false,
+        sound_progress: None,
     };
     assert_eq!(earlier.apply(asked), Ok(Applied::GenerationStarted { loss_possible: true }), "as earlier versions did");
     let one = sealed_generation(&mut state, 2, survivor, &[replica(3, 1)]);
@@ -384,6 +386,7 @@ fn replicas_that_could_decide_nothing_need_not_be_waited_for() {
             saved: false,
             starts: Vec::new(),
             lossy: false,
+            sound_progress: None,
         })
     };
     let mut state = running(3);
@@ -439,6 +442,7 @@ fn a_clean_shutdown_loses_nothing() {
             saved,
             starts: Vec::new(),
             lossy: false,
+            sound_progress: None,
         });
         assert_eq!(begun, Ok(Applied::GenerationStarted { loss_possible: !saved }));
         assert_eq!(state.partitions[0].losses, losses);
@@ -460,6 +464,7 @@ fn a_generation_of_an_earlier_versions_log_is_read() {
         saved: false,
         starts: Vec::new(),
         lossy: false,
+        sound_progress: None,
     };
     assert_eq!(read, meant);
 }

@@ -4,7 +4,7 @@
 //! or the state that it expects.
 
 use super::settings::{Declaration, Edits};
-use super::state::{ClusterId, MembershipId, Settings};
+use super::state::{ClusterId, MembershipId, Progress, Settings};
 use super::{Affinity, FilesUpdate, LayoutPlan};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
@@ -105,6 +105,9 @@ pub enum MetadataCommand {
         /// Whether a live replica has entries that the generation cannot begin with.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         lossy: bool,
+        /// See [`PartitionRecord::sound_progress`](crate::PartitionRecord::sound_progress).
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        sound_progress: Option<Progress>,
     },
     /// Asks for the stop permit: a node wants to stop.
     AcquireStop {
@@ -336,6 +339,7 @@ impl MetadataCommand {
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,
             Self::RenewReplicas { lost, .. } if !lost.is_empty() => FeatureLevel::RESUMED_REPLICAS,
+            Self::StartGeneration { sound_progress: Some(_), .. } => FeatureLevel::SOUND_GENERATIONS,
             Self::StartGeneration { starts, lossy, .. } if !starts.is_empty() || *lossy => {
                 FeatureLevel::RESUMED_REPLICAS
             }

@@ -68,5 +68,5 @@ pub use network::{PeerRpc, SERVICE};
 pub use node_leases::{LeaseChange, LeaseState, NodeLease, wants_misses};
 pub use port::MetadataPort;
 pub use settings::{Declaration, Edits};
-pub use state::{Cluster, ClusterId, MembershipId, MetadataState, NodeRecord, PartitionRecord, Settings};
+pub use state::{Cluster, ClusterId, MembershipId, MetadataState, NodeRecord, PartitionRecord, Progress, Settings};
 pub use types::{EncodedCommand, Malformed, MetadataTypes};

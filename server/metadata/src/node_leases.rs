@@ -167,6 +167,7 @@ mod tests {
             saved,
             starts: Vec::new(),
             lossy: false,
+            sound_progress: None,
         };
         let commands = (1..=3).map(|name| Command::RegisterNode(registration(name, 1))).chain([
             Command::RaiseLevel { to: FeatureLevel::NEWEST },

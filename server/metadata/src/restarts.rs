@@ -201,6 +201,7 @@ mod tests {
             saved: false,
             starts,
             lossy: false,
+            sound_progress: None,
         };
         assert!(state.apply(begin(vec![replica(1, 1)])).is_err());
         assert_eq!(state.apply(begin(vec![replica(3, 1)])), Ok(Applied::GenerationStarted { loss_possible: true }));

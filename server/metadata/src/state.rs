@@ -193,7 +193,14 @@ pub struct PartitionRecord {
     /// While a generation that must not begin stale has no voters: the nodes whose disks have all writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<NodeNo>,
+    /// While a generation has no voters: a disk that has come this far has all committed entries, and goes before those
+    /// of quarantined replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sound_progress: Option<Progress>,
 }
+
+/// A generation, and the term, leader and index of an entry in it.
+pub type Progress = (u32, (u64, u64, u64));
 
 impl PartitionRecord {
     /// The record of a partition that has not begun.
@@ -210,13 +217,20 @@ impl PartitionRecord {
             rebuilding: false,
             emptied: None,
             holders: Vec::new(),
+            sound_progress: None,
         }
     }
 
     /// Records how the generation has begun. If misses are preferred to stale values, `holders` are the nodes whose
     /// disks have all writes.
-    pub(super) fn note_start(&mut self, loss_possible: bool, holders: Option<Vec<NodeNo>>) {
+    pub(super) fn note_start(
+        &mut self,
+        loss_possible: bool,
+        holders: Option<Vec<NodeNo>>,
+        sound_progress: Option<Progress>,
+    ) {
         self.losses += u32::from(loss_possible);
+        self.sound_progress = sound_progress.filter(|_| self.voters.is_empty());
         let Some(holders) = holders.filter(|_| self.voters.is_empty() && !planted(Bug::LostPartitionIsLoaded)) else {
             return;
         };
@@ -226,6 +240,7 @@ impl PartitionRecord {
 
     /// Lets the generation begin empty if it does not begin at one of its holders.
     pub(super) fn note_first_voters(&mut self, voters: &[ReplicaId]) {
+        self.sound_progress = None;
         let holders = std::mem::take(&mut self.holders);
         if !holders.is_empty() && !voters.iter().any(|voter| holders.contains(&voter.node)) {
             self.losses += 1;

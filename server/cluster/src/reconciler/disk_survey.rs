@@ -15,6 +15,7 @@ use larder_base::planted::{Bug, planted};
 use larder_metadata::{MetadataError, MetadataState, PartitionRecord};
 use larder_persist::checkpoint::Position;
 use larder_replication::persistence_hooks::recorder::Progress;
+use larder_replication::raft::ReplicaStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,12 +25,12 @@ use std::time::Duration;
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The partition state on the nodes' disks.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct DiskSurvey {
     /// Whether all required nodes have answered.
     is_complete: bool,
-    /// The best state of each partition.
-    latest: BTreeMap<PartitionId, Offer>,
+    /// The states of each partition.
+    offers: BTreeMap<PartitionId, Vec<Offer>>,
     /// Replicas whose disks have all that they have acknowledged.
     logs: BTreeSet<(PartitionId, NodeNo, u32)>,
     /// Replicas whose state on disk has no gap up to their end, or up to their last sync.
@@ -48,8 +49,17 @@ struct Offer {
     has_switched: bool,
     /// The state of the first partition, if that decides which keys it gets: it has missed a finished split.
     source: Option<(PartitionMapEpoch, Progress)>,
+    /// Whether it has reached [`PartitionRecord::sound_progress`] without a quarantine.
+    is_sound: bool,
     position: Position,
     node: NodeNo,
+}
+
+impl Offer {
+    /// Equal for two disks that differ only in the position within one log.
+    fn keys(self) -> impl PartialEq {
+        (self.is_whole, self.generation, self.epoch, self.has_switched, self.source)
+    }
 }
 
 /// Whether a partition without voters had any before, whose items it may use.
@@ -71,9 +81,15 @@ pub(crate) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, re
         && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
 }
 
-/// Whether a majority of the current voters still has everything it acknowledged: in memory, or on a disk listed in
-/// `disks`. Of the planned voters half is enough, which includes one of each of their majorities. Half of the current
-/// ones is not: the next generation may begin on any of their nodes.
+/// Whether a majority of the voters satisfies `has_all`. Of the planned voters half is enough, which includes one of
+/// each of their majorities. Half of the current ones is not: the next generation may begin on any of their nodes.
+fn most_have_all(record: &PartitionRecord, has_all: impl Fn(ReplicaId) -> bool) -> bool {
+    let complete = |voters: &[ReplicaId]| voters.iter().filter(|replica| has_all(**replica)).count();
+    2 * complete(&record.voters) > record.voters.len()
+        && record.planned.as_ref().is_none_or(|planned| 2 * complete(planned) >= planned.len())
+}
+
+/// Whether a majority still has everything it acknowledged: in memory, or on a disk listed in `disks`.
 fn has_majority<N: ReconcilerNode>(
     node: &N,
     state: &MetadataState,
@@ -81,13 +97,10 @@ fn has_majority<N: ReconcilerNode>(
     record: &PartitionRecord,
     disks: &BTreeSet<(PartitionId, NodeNo, u32)>,
 ) -> bool {
-    let has_all = |replica: &&ReplicaId| match state.is_dead(record, **replica) {
+    most_have_all(record, |replica| match state.is_dead(record, replica) {
         true => disks.contains(&(PartitionId(partition), replica.node, record.generation)),
         false => is_here(node, replica.node),
-    };
-    let complete = |voters: &[ReplicaId]| voters.iter().filter(has_all).count();
-    2 * complete(&record.voters) > record.voters.len()
-        && record.planned.as_ref().is_none_or(|planned| 2 * complete(planned) >= planned.len())
+    })
 }
 
 /// Whether a state on disk is from after the last change of the partition's voters.
@@ -140,7 +153,7 @@ impl DiskSurvey {
             }
         }
         let may_be_elsewhere = |(id, record): (u16, &PartitionRecord)| {
-            let latest = homes.latest.get(&PartitionId(id)).filter(|offer| follows_moves(&offer.position, record));
+            let latest = homes.latest(id).filter(|offer| follows_moves(&offer.position, record));
             concerned(&record) && !state.prefers_empty(record) && latest.is_none()
         };
         let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(may_be_elsewhere);
@@ -172,12 +185,52 @@ impl DiskSurvey {
                 && first.is_some_and(|(first, _)| first == state.keys.map_epoch)
                 && (epoch.is_single_partition() || epoch == state.keys.map_epoch);
             let source = first.filter(|_| epoch.is_single_partition() && epoch < state.keys.settled());
-            let offer = Offer { is_whole, generation, epoch, has_switched, source, position, node: no };
-            let latest = self.latest.entry(partition).or_insert(offer);
-            if !planted(Bug::OlderDiskWins) {
-                *latest = (*latest).max(offer);
-            }
+            let needed = state.partition(partition).and_then(|record| record.sound_progress);
+            let is_sound = !position.is_quarantined && needed.is_some_and(|needed| position.progress() >= needed);
+            let offer = Offer { is_whole, generation, epoch, has_switched, source, is_sound, position, node: no };
+            self.offers.entry(partition).or_default().push(offer);
         }
+    }
+
+    /// The best state of a partition.
+    fn latest(&self, partition: u16) -> Option<Offer> {
+        let mut offers = self.offers.get(&PartitionId(partition))?.iter().copied();
+        if planted(Bug::OlderDiskWins) { offers.next() } else { offers.max() }
+    }
+
+    /// How far the best disk has come.
+    pub(crate) fn progress(&self, partition: u16) -> Option<Progress> {
+        self.latest(partition).map(|offer| offer.position.progress())
+    }
+
+    /// The survey and the `living` replicas without the quarantined ones, which may lack an acknowledged write
+    /// (decision 0049). `None` if there are none, or if they may have committed entries that no other has.
+    pub(crate) fn without_quarantined(
+        &self,
+        partition: u16,
+        record: &PartitionRecord,
+        living: &[(ReplicaId, ReplicaStatus)],
+    ) -> Option<(Self, Vec<(ReplicaId, ReplicaStatus)>)> {
+        let (id, mut sound) = (PartitionId(partition), self.clone());
+        let offers = sound.offers.entry(id).or_default();
+        let quarantined = Vec::from_iter(offers.extract_if(.., |it| it.position.is_quarantined).map(|it| it.node));
+        let others = Vec::from_iter(living.iter().filter(|(_, status)| !status.is_quarantined).cloned());
+        if quarantined.is_empty() && others.len() == living.len() {
+            return None;
+        }
+        let has_all = |replica: ReplicaId| match living.iter().find(|(other, _)| *other == replica) {
+            Some((_, it)) => !it.is_quarantined && it.diverged_at.is_none() && it.pending_epoch.is_none(),
+            None => {
+                let disk = (id, replica.node, record.generation);
+                !quarantined.contains(&replica.node) && self.logs.contains(&disk) && self.unbroken.contains(&disk)
+            }
+        };
+        let last = |disks: &Self, living: &[(ReplicaId, ReplicaStatus)]| {
+            living.iter().map(|(_, status)| status.usable()).max().max(disks.furthest(partition, record))
+        };
+        let has_entries = most_have_all(record, has_all) || last(&sound, &others) == last(self, living);
+        let has_keys = sound.latest(partition).map(Offer::keys) == self.latest(partition).map(Offer::keys);
+        (has_entries && has_keys).then_some((sound, others))
     }
 
     /// Whether a partition that has lost its majority still has every acknowledged write: all its nodes shut down
@@ -221,20 +274,20 @@ impl DiskSurvey {
     /// The last entry of the partition's current generation that any disk has. A state of an earlier generation, or
     /// of a solo partition without a log, counts as more than an empty replica, and less than any other.
     pub(crate) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
-        let position = self.latest.get(&PartitionId(partition))?.position;
+        let position = self.latest(partition)?.position;
         let applied = if position.generation >= record.generation { position.applied } else { Default::default() };
         Some(applied.max((0, 0, 1)))
     }
 
     /// Whether an unfinished merge or split has moved the partition's keys on the best disk.
     pub(crate) fn has_switched(&self, partition: u16) -> bool {
-        self.latest.get(&PartitionId(partition)).is_some_and(|offer| offer.has_switched)
+        self.latest(partition).is_some_and(|offer| offer.has_switched)
     }
 
     /// Whether the partition has got its keys back on the best disk, by a finished split to `epoch`.
     pub(crate) fn has_split(&self, partition: u16, epoch: PartitionMapEpoch) -> bool {
-        let has_passed = |offer: &Offer| offer.epoch == epoch || offer.source.is_some_and(|(first, _)| first == epoch);
-        !epoch.is_single_partition() && self.latest.get(&PartitionId(partition)).is_some_and(has_passed)
+        let has_passed = |offer: Offer| offer.epoch == epoch || offer.source.is_some_and(|(first, _)| first == epoch);
+        !epoch.is_single_partition() && self.latest(partition).is_some_and(has_passed)
     }
 
     /// The first replica for a partition without voters. `None` if not known yet.
@@ -248,7 +301,7 @@ impl DiskSurvey {
         if had_replicas(record) && !self.is_complete {
             return None;
         }
-        let latest = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)).map(|offer| offer.node);
+        let latest = self.latest(partition).filter(|_| had_replicas(record)).map(|offer| offer.node);
         let mut holders = record.holders.iter().copied().filter(|no| is_member(state, *no)).peekable();
         if holders.peek().is_some() {
             // The generation waits for a holder, until those have forfeited or were removed.

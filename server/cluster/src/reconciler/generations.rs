@@ -14,9 +14,11 @@ use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
+use larder_replication::persistence_hooks::recorder::Progress;
 use larder_replication::raft::ReplicaStatus;
 use larder_telemetry::WarningLimiter;
 use std::collections::BTreeSet;
@@ -60,7 +62,8 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
         }) || planted(Bug::UnreachableIsDead),
         "a new generation begins without the report of a live replica"
     );
-    let Choice { survivor, loses_entries } = choose_among(node, state, partition, disks, &statuses, saved);
+    let Choice { survivor, loses_entries, sound_progress } =
+        choose_among(node, state, partition, disks, &statuses, saved);
     if survivor.is_none() {
         abandoned.extend(statuses.iter().map(|(replica, _)| *replica));
     }
@@ -78,6 +81,7 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
         saved,
         starts,
         lossy: loses_entries,
+        sound_progress,
     };
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
@@ -141,6 +145,8 @@ struct Choice {
     /// effects of a lost script cannot be applied on top of those effects, nor those after a merge or split that the
     /// replica's node has missed.
     loses_entries: bool,
+    /// How far the best disk has come, if quarantined replicas were passed over.
+    sound_progress: Option<Progress>,
 }
 
 /// [`choose`], except where no live replica may be used. `saved`: no acknowledged write is lost.
@@ -153,14 +159,20 @@ fn choose_among<N: ReconcilerNode>(
     saved: bool,
 ) -> Choice {
     let record = &state.partitions[usize::from(partition)];
-    let (on_disk, needs_disks) = (disks.furthest(partition, record), needs_disks(&**node, state, record));
-    let has_switched = disks.has_switched(partition);
+    let (needs_disks, has_switched) = (needs_disks(&**node, state, record), disks.has_switched(partition));
     let reached = if has_switched { state.keys.map_epoch } else { state.keys.settled() };
     // The only survivor of two voters has the logs of its siblings, too, so it only lacks the commit index.
     let may_have_missed = needs_disks || statuses.len() > 1;
     let usable = |status: &ReplicaStatus| if may_have_missed { status.behind(reached) } else { status.clone() };
     let statuses: Vec<_> = statuses.iter().map(|(replica, status)| (*replica, usable(status))).collect();
-    let choice = choose(&statuses, on_disk, needs_disks);
+    // The disks may have been asked for the sake of another partition.
+    let usable_disks = if needs_disks { disks } else { &DiskSurvey::default() };
+    let may_pass_over = state.level >= FeatureLevel::SOUND_GENERATIONS;
+    let sound = usable_disks.without_quarantined(partition, record, &statuses).filter(|_| may_pass_over);
+    let sound_progress = sound.as_ref().and_then(|(disks, _)| disks.progress(partition));
+    let (disks, statuses) = sound.as_ref().map_or((disks, &statuses), |(disks, statuses)| (disks, statuses));
+    let on_disk = disks.furthest(partition, record);
+    let choice = Choice { sound_progress, ..choose(statuses, on_disk, needs_disks) };
     // A live replica that may lack writes would serve stale values.
     let is_stale = !saved && state.prefers_empty(record);
     // Its log does not show whether it lacks keys that its sibling on that disk has handed over.
@@ -180,6 +192,7 @@ fn choose(statuses: &[(ReplicaId, ReplicaStatus)], on_disk: Option<(u64, u64, u6
     Choice {
         survivor: furthest(statuses).filter(|_| !prefers_disk && !are_discarded),
         loses_entries: last > usable && on_disk < Some(last),
+        sound_progress: None,
     }
 }
 
@@ -361,8 +374,14 @@ mod tests {
     fn a_replica_without_its_items_is_no_survivor() {
         let (id, status) = one(3, (1, 10), &[OLD]);
         let statuses = [(id, ReplicaStatus { diverged_at: Some((0, 0, 0)), ..status }), one(2, (1, 9), &[OLD])];
-        assert_eq!(choose(&statuses, None, true), Choice { survivor: Some(replica(2)), loses_entries: true });
-        assert_eq!(choose(&statuses[..1], None, true), Choice { survivor: None, loses_entries: true });
+        assert_eq!(
+            choose(&statuses, None, true),
+            Choice { survivor: Some(replica(2)), loses_entries: true, sound_progress: None }
+        );
+        assert_eq!(
+            choose(&statuses[..1], None, true),
+            Choice { survivor: None, loses_entries: true, sound_progress: None }
+        );
     }
 
     #[test]
@@ -377,7 +396,7 @@ mod tests {
             [earlier((replica(2), ReplicaStatus::default())), earlier(one(2, (1, 1), &[]))],
             [None, Some(replica(2))]
         );
-        assert_eq!(choose(&[], None, true), Choice { survivor: None, loses_entries: false });
+        assert_eq!(choose(&[], None, true), Choice { survivor: None, loses_entries: false, sound_progress: None });
     }
 
     #[test]

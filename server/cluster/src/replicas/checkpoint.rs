@@ -353,6 +353,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             is_final: is_final && is_complete,
             is_logged: self.wal().is_some() && is_complete,
             has_gap: !is_complete,
+            ..Position::default()
         };
         reader.release_log();
         Some(OpenReplica { id, position, raft, reader })
@@ -445,7 +446,8 @@ pub(crate) fn write_replica(
     reader: &mut SnapshotReader,
     pause: impl Fn(Duration, Duration) -> Result<(), CheckpointError>,
 ) -> Result<bool, CheckpointError> {
-    let mut section = Section::new(id, position, reader.clock(), reader.shape());
+    let is_quarantined = reader.speculative().is_some_and(|entry| entry.panic_mark().is_some());
+    let mut section = Section::new(id, Position { is_quarantined, ..position }, reader.clock(), reader.shape());
     section.speculative = reader
         .speculative()
         .map(|speculative| (speculative.leader_id.term, speculative.leader_id.node_id, speculative.seed));

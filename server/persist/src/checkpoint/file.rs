@@ -55,6 +55,9 @@ pub struct Position {
     /// its WAL is damaged or missing, or a new generation could not apply the end of its log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_gap: bool,
+    /// Whether the replica was quarantined, so that it may lack a write whose entry it has applied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_quarantined: bool,
 }
 
 impl Position {

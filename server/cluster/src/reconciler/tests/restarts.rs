@@ -109,6 +109,38 @@ async fn one_complete_disk_of_two_has_every_write() {
     }
 }
 
+/// The replica of node 3 is quarantined, on its disk or alive, and has 70 entries.
+#[tokio::test]
+async fn a_quarantined_replica_begins_a_generation_only_for_entries_that_may_be_committed() {
+    let rows = [
+        ([(60, true), (70, true)], 2),
+        ([(70, false), (60, false)], 1),
+        ([(60, true), (69, true)], 2),
+        ([(60, false), (69, true)], 3),
+    ];
+    for ((disks, first), is_alive) in rows.into_iter().flat_map(|row| [(row, false), (row, true)]) {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        (1..=if is_alive { 2 } else { 3 }).for_each(|no| _ = apply(register(no, 2)));
+        let status = ReplicaStatus { last: (1, 1, 70), is_quarantined: true, ..ReplicaStatus::default() };
+        let leader = leader(state, [(NodeNo(3), status)]);
+        for (no, (index, is_final)) in (1..).zip(disks.into_iter().chain((!is_alive).then_some((70, true)))) {
+            let at = Position { generation: 1, applied: (1, 1, index), is_final, ..Position::default() };
+            let position = Position { is_quarantined: no == 3, ..at };
+            leader.saved.lock().insert(NodeNo(no), Some(vec![(PartitionId(0), position)]));
+        }
+        for _ in 0..2 {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+        }
+        let record = leader.state().partitions[0].clone();
+        let nodes = Vec::from_iter(record.voters.iter().map(|voter| voter.node.0));
+        assert_eq!((record.generation, nodes, record.sound_progress), (2, vec![first], None), "{disks:?}, {is_alive}");
+    }
+}
+
 /// Two nodes of three have crashed. What they alone had acknowledged is on their disks.
 #[tokio::test]
 async fn a_disk_goes_before_a_living_replica_that_has_less() {

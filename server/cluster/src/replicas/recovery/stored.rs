@@ -213,6 +213,7 @@ impl Recovery {
             is_final: replica.is_final && replica.is_complete,
             is_logged: scan.is_whole && replica.is_complete && replica.is_logged,
             has_gap: !replica.is_complete || !replica.is_final && (scan.is_damaged || self.is_log_missing),
+            ..Position::default()
         }
     }
 

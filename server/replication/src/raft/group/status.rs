@@ -42,6 +42,9 @@ pub struct ReplicaStatus {
     /// Whether its keys are merged into the first partition, and have not come back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_merged_away: bool,
+    /// Whether it is quarantined, so that it may lack a write whose entry it has applied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_quarantined: bool,
 }
 
 impl ReplicaStatus {
@@ -92,7 +95,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let speculative =
             state.speculative_entry().filter(|_| !state.is_sole_replica() && !planted(Bug::DivergedSurvivorGoesOn));
         let tail = self.log.after(state.applied.map(|id| id.index));
-        let (applied, shape) = (state.applied, state.keyspace.shape());
+        let (applied, shape, is_quarantined) = (state.applied, state.keyspace.shape(), state.panic_mark().is_some());
         drop(state);
         let before = |at: usize| progress(0, tail[..at].last().map(|entry| entry.log_id).or(applied)).1;
         let pending = |(at, entry)| Some((ordered_epoch(entry).filter(|it| *it > shape.map_epoch)?, before(at)));
@@ -100,6 +103,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             diverged_at: divergence(speculative, &tail).map(before),
             pending_epoch: tail.iter().enumerate().find_map(pending),
             is_merged_away: shape.extent == Extent::Nothing,
+            is_quarantined,
             ..self.standing()
         }
     }
