@@ -153,7 +153,8 @@ impl DiskSurvey {
             }
         }
         let may_be_elsewhere = |(id, record): (u16, &PartitionRecord)| {
-            let latest = homes.latest(id).filter(|offer| follows_moves(&offer.position, record));
+            let is_recent = |at: &Position| follows_moves(at, record) && Some(at.progress()) >= record.sound_progress;
+            let latest = homes.latest(id).filter(|offer| is_recent(&offer.position));
             concerned(&record) && !state.prefers_empty(record) && latest.is_none()
         };
         let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(may_be_elsewhere);
@@ -226,7 +227,8 @@ impl DiskSurvey {
             }
         };
         let last = |disks: &Self, living: &[(ReplicaId, ReplicaStatus)]| {
-            living.iter().map(|(_, status)| status.usable()).max().max(disks.furthest(partition, record))
+            let filled = living.iter().map(|(_, status)| status.usable()).filter(|last| *last != Default::default());
+            filled.map(|last| (record.generation, last)).max().max(disks.progress(partition))
         };
         let has_entries = most_have_all(record, has_all) || last(&sound, &others) == last(self, living);
         let has_keys = sound.latest(partition).map(Offer::keys) == self.latest(partition).map(Offer::keys);
@@ -301,11 +303,11 @@ impl DiskSurvey {
         if had_replicas(record) && !self.is_complete {
             return None;
         }
-        let latest = self.latest(partition).filter(|_| had_replicas(record)).map(|offer| offer.node);
         let mut holders = record.holders.iter().copied().filter(|no| is_member(state, *no)).peekable();
         if holders.peek().is_some() {
             // The generation waits for a holder, until those have forfeited or were removed.
-            let holder = holders.filter(|no| is_here(&**node, *no)).max_by_key(|no| Some(*no) == latest)?;
+            let offer_of = |no: &NodeNo| self.offers.get(&PartitionId(partition))?.iter().find(|it| it.node == *no);
+            let holder = holders.filter(|no| is_here(&**node, *no)).max_by_key(offer_of)?;
             return current_replica(state, record, holder);
         }
         if record.emptied == Some(record.generation) || !record.holders.is_empty() {
@@ -313,8 +315,8 @@ impl DiskSurvey {
             let hosts = record.target.iter().copied().chain(state.hosts().into_iter().map(|host| host.no));
             return hosts.filter(|no| is_here(&**node, *no)).find_map(|no| current_replica(state, record, no));
         }
-        if let Some(no) = latest {
-            return current_replica(state, record, no);
+        if let Some(offer) = self.latest(partition).filter(|_| had_replicas(record)) {
+            return current_replica(state, record, offer.node);
         }
         let is_there = |no: &&NodeNo| !node.away().is_long_absent(&**node, **no);
         record.target.iter().filter(is_there).find_map(|no| current_replica(state, record, *no))

@@ -141,6 +141,28 @@ async fn a_quarantined_replica_begins_a_generation_only_for_entries_that_may_be_
     }
 }
 
+/// Nodes 1 and 2 have panicked alike, and node 3 lags. The next generation ends before it has stored anything.
+#[tokio::test]
+async fn a_sound_laggard_does_not_win_over_quarantined_disks_of_an_earlier_generation() {
+    let mut state = running(3, &[1, 2, 3]);
+    let mut apply = |command| state.apply(command).unwrap();
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+    let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+    apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+    let leader = leader(state, []);
+    for (no, index) in [(1, 70), (2, 69), (3, 60)] {
+        let at = Position { generation: 1, applied: (1, 1, index), is_final: true, ..Position::default() };
+        leader.saved.lock().insert(NodeNo(no), Some(vec![(PartitionId(0), Position { is_quarantined: no < 3, ..at })]));
+    }
+    for start in [2, 3] {
+        (1..=3).for_each(|no| _ = leader.metadata.0.lock().apply(register(no, start)).unwrap());
+        for _ in 0..2 {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+        }
+        assert_eq!(leader.state().partitions[0].voters, [replica(1, start)]);
+    }
+}
+
 /// Two nodes of three have crashed. What they alone had acknowledged is on their disks.
 #[tokio::test]
 async fn a_disk_goes_before_a_living_replica_that_has_less() {
