@@ -1,6 +1,5 @@
 //! The faults of a run, one after another, as its plan lists them.
 
-use super::bank::Bank;
 use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
@@ -320,7 +319,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::MergePanic => panics::during_merge(cluster).await,
         Fault::Merge => operator::merge_and_split(cluster),
         Fault::FullMemory => operator::fill_memory(cluster).await,
-        Fault::NodeOutage => outages::of_one_node(cluster, Bank::open(cluster).await, index, no).await,
+        Fault::NodeOutage => outages::of_a_settled_node(cluster, index, no).await,
         Fault::OutageAfterRestart => outages::after_restart(cluster, index, no).await,
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,

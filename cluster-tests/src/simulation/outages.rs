@@ -65,8 +65,24 @@ pub(super) async fn failover(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     }
 }
 
+/// [`of_one_node`], once the partitions that migrations add have settled. A replica proves that a write was lost only
+/// if its record of outcomes is older than the write by a quarter of the failover time, for the drift of clocks.
+pub(super) async fn of_a_settled_node(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    let bank = Bank::open(cluster).await;
+    let added = || {
+        let state = cluster.metadata.latest_state();
+        let records = state.partitions.iter().skip(state.initial_partitions().into());
+        Vec::from_iter(records.map(|record| (record.voters.clone(), record.planned.clone())))
+    };
+    let mut known = Vec::new();
+    while std::mem::replace(&mut known, added()) != known {
+        sleep(ms(FAILOVER_MS / 3)).await;
+    }
+    of_one_node(cluster, bank, index, no).await;
+}
+
 /// Clients of the other nodes get every reply, and soon.
-pub(super) async fn of_one_node(cluster: &Arc<Cluster>, mut bank: Bank, index: usize, no: NodeNo) {
+async fn of_one_node(cluster: &Arc<Cluster>, mut bank: Bank, index: usize, no: NodeNo) {
     let Some(pid) = cluster.pid(index) else { return };
     // These watch keys at the failing node, and go on when the keys have a new leader.
     cluster.network.nodes().iter().for_each(|node| (0..4).for_each(|_| bank.add_late_transaction(node, FAILOVER_MS)));
