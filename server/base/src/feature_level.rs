@@ -130,10 +130,20 @@ impl FeatureLevel {
     pub const MIGRATED_INVALIDATIONS: Self = Self(5);
     /// A new generation passes over quarantined replicas, and records how far a sound disk has come.
     pub const SOUND_GENERATIONS: Self = Self(5);
+    /// What version 0.5 understands.
+    pub const FIFTH: Self = Self(5);
+    /// The default eviction policy spares the keys that look like the only copy of something.
+    pub const SPARED_KEYS: Self = Self(6);
+    /// A node without `maxmemory` refuses growing writes near its container's limit.
+    pub const MEMORY_CEILING: Self = Self(6);
+    /// By default, the commands of a connection to the client port take effect in the order sent.
+    pub const CONNECTION_ORDER: Self = Self(6);
+    /// By default, the client port refuses cluster discovery, and reports the roles that Sentinel names.
+    pub const STANDALONE_CLIENT_PORT: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.
-    pub const NEWEST: Self = Self(5);
+    pub const NEWEST: Self = Self(6);
 
     /// The highest level that a program of `version` understands, as far as this program knows. A later version
     /// understands everything that this one does.
@@ -144,6 +154,7 @@ impl FeatureLevel {
             (0, 2) => Self::SECOND,
             (0, 3) => Self::THIRD,
             (0, 4) => Self::FOURTH,
+            (0, 5) => Self::FIFTH,
             _ => Self::NEWEST,
         }
     }
@@ -178,8 +189,9 @@ mod tests {
             ("0.2.0", FeatureLevel(2)),
             ("0.3.0", FeatureLevel(3)),
             ("0.4.0", FeatureLevel(4)),
-            ("0.10.3-rc.1", FeatureLevel(5)),
-            ("1.0.0", FeatureLevel(5)),
+            ("0.5.0", FeatureLevel(5)),
+            ("0.10.3-rc.1", FeatureLevel(6)),
+            ("1.0.0", FeatureLevel(6)),
         ] {
             assert_eq!(FeatureLevel::of_version(version), level, "{version}");
         }
