@@ -2,6 +2,7 @@
 
 use super::store::Settings;
 use super::table::{SETTINGS, find};
+use larder_base::feature_level::FeatureLevel;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -42,6 +43,15 @@ impl Settings {
         *self.cluster.write() = rows;
         self.refresh();
         true
+    }
+
+    /// Applies the cluster's feature level, on which some defaults depend. Returns whether it has risen.
+    pub fn adopt_level(&self, level: FeatureLevel) -> bool {
+        let has_risen = self.live().level.fetch_max(level.0, Ordering::Relaxed) < level.0;
+        if has_risen {
+            self.refresh();
+        }
+        has_risen
     }
 
     /// Records whether another node has a memory limit, on which the default of `maxmemory-policy` depends.

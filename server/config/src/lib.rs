@@ -7,6 +7,7 @@
 mod cluster_wide;
 mod command_line;
 pub mod database_limits;
+mod defaults;
 mod directives;
 #[cfg(test)]
 mod docs;

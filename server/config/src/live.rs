@@ -2,6 +2,7 @@
 
 use super::key_events::Classes;
 use super::table::POLICIES;
+use larder_base::feature_level::FeatureLevel;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 /// Output buffer limits, beyond which a slow client is disconnected.
@@ -40,6 +41,7 @@ impl PipelineOrder {
 /// The settings that are read while commands run. They are plain loads without locks.
 #[derive(Debug, Default)]
 pub struct Live {
+    pub(super) level: AtomicU8,
     pub(super) maxmemory: AtomicU64,
     pub(super) machine_bytes: AtomicU64,
     pub(super) policy: AtomicU8,
@@ -68,6 +70,12 @@ pub struct Live {
 }
 
 impl Live {
+    /// The cluster's feature level, as far as this node knows it. It is below every level until the node has joined.
+    #[inline]
+    pub fn level(&self) -> FeatureLevel {
+        FeatureLevel(self.level.load(Ordering::Relaxed))
+    }
+
     /// The memory limit in bytes; 0: none.
     #[inline]
     pub fn maxmemory(&self) -> u64 {

@@ -220,8 +220,8 @@ impl Settings {
 
     fn given_at(&self, index: usize) -> Option<String> {
         let value = self.cluster.read()[index].clone().or_else(|| self.values.read()[index].clone());
-        // No word stands for the default policy, so the metadata group resets it with an empty value.
-        value.filter(|value| !value.is_empty() || index != setting!("maxmemory-policy").index())
+        // No word stands for a derived default, so the metadata group resets such a setting with an empty value.
+        value.filter(|value| !value.is_empty() || !matches!(SETTINGS[index].kind, Kind::OneOf(_) | Kind::YesNo))
     }
 
     fn given(&self) -> Vec<Option<String>> {
@@ -231,14 +231,7 @@ impl Settings {
     /// The value of row `index` of the table. Panics if there is no such row.
     pub fn at(&self, index: usize) -> String {
         let actual = self.actual.read()[index].clone();
-        let value = actual.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
-            "maxmemory-policy" => {
-                let limited =
-                    self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed);
-                if limited { "allkeys-lru" } else { "noeviction" }.to_string()
-            }
-            _ => SETTINGS[index].default.to_string(),
-        });
+        let value = actual.or_else(|| self.given_at(index)).unwrap_or_else(|| self.default_at(index).to_owned());
         if SETTINGS[index].kind == Kind::BytesOrShare { memory_share::in_bytes(&self.live, value) } else { value }
     }
 

@@ -283,7 +283,9 @@ async fn join_settings(cluster: &Arc<ClusterNode>, waiting: &WaitingNode) {
     let (declaring, own) = (Arc::clone(cluster), Arc::clone(settings));
     // `keep_settings_declared` retries after a failure.
     let _ = core.spawn(async move { declaring.declare_settings(&own).await }).await;
-    settings.adopt(&cluster.state().shared_settings);
+    let state = cluster.state();
+    settings.adopt(&state.shared_settings);
+    settings.adopt_level(state.level);
     for (name, value) in settings.configured() {
         if let Some(in_force) = settings.find(&name).filter(|in_force| *in_force != value) {
             tracing::warn!(
