@@ -140,6 +140,14 @@ impl FeatureLevel {
     pub const CONNECTION_ORDER: Self = Self(6);
     /// By default, the client port refuses cluster discovery, and reports the roles that Sentinel names.
     pub const STANDALONE_CLIENT_PORT: Self = Self(6);
+    /// A request that meets a limit on its replies, or a script one on its memory or its writes, is undone.
+    pub const UNDONE_REQUESTS: Self = Self(6);
+    /// A leader defers the commands of a pipeline that would take an element away from a blocked client.
+    pub const DEFERRED_COMMANDS: Self = Self(6);
+    /// Partitions keep key journals, by which KEYS and DBSIZE see no part of a command.
+    pub const KEY_JOURNALS: Self = Self(6);
+    /// Searches remove the escapes from the words and tags in PARAMS.
+    pub const ESCAPED_PARAMETERS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.
