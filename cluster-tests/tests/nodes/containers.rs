@@ -1,7 +1,7 @@
 //! A node within the limits of a container. The control group is a tree of ordinary files, which only the node sees.
 
 use cluster_tests::process::{
-    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, NodeSite, View, leave_out, wait_until,
+    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, NodeSite, Value, View, leave_out, wait_until,
 };
 use std::fs;
 use std::path::Path;
@@ -76,6 +76,59 @@ fn a_node_follows_the_limits_of_its_control_group() {
     client.words("CONFIG SET maxmemory 0").unwrap();
     assert_eq!(fill(&mut client), 200);
     node.wait_for(View::Log, "over 95% of its memory, and the kernel may kill it");
+}
+
+/// Writes until the node refuses. Returns the number of keys, and the error.
+fn fill_until_refused(client: &mut Client) -> (i64, String) {
+    let value = vec![b'v'; 100_000];
+    for key in 0..2000 {
+        if let Value::Error(error) = client.command(&[b"SET", key.to_string().as_bytes(), &value]).unwrap() {
+            return (key, error.to_string());
+        }
+    }
+    panic!("200 MB were written");
+}
+
+#[test]
+fn writes_are_refused_near_the_limit_of_a_container_and_nothing_is_evicted() {
+    const LIMIT_BYTES: u64 = 96 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let Some(launcher) = launcher(root) else { return leave_out("a mount namespace needs root") };
+    fs::write(root.join("slice/memory.max"), LIMIT_BYTES.to_string()).unwrap();
+    let place = NodeSite { launcher, ..NodeSite::default() };
+    let mut confined = Node::start("confined", root, NodeOptions { place, ..NodeOptions::default() });
+    confined.wait_ready(LIMIT);
+    let assert_full = |confined: &Node, client: &mut Client| {
+        let (keys, error) = fill_until_refused(client);
+        assert!(error.starts_with("OOM") && error.contains("container") && error.contains("Set maxmemory"), "{error}");
+        assert!(keys > 300 && client.words("DBSIZE").unwrap().integer() == keys, "{keys} keys");
+        let status = fs::read_to_string(format!("/proc/{}/status", confined.pid().unwrap())).unwrap();
+        let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+        assert!(anonymous.unwrap().trim().parse::<u64>().unwrap() << 10 < LIMIT_BYTES, "{anonymous:?}");
+        assert_eq!(client.words("FLUSHALL").unwrap().text(), "OK");
+        wait_until("the memory is free again", LIMIT, || {
+            let reply = client.command(&[b"SET", b"0", &vec![0; 10 << 20]]).unwrap();
+            if matches!(reply, Value::Error(_)) { Err(format!("{reply:?}")) } else { Ok(()) }
+        });
+        let error = client.words("SETRANGE long 400000000 x").unwrap();
+        assert!(matches!(&error, Value::Error(text) if text.starts_with("OOM")), "{error:?}");
+        client.words("FLUSHALL").unwrap();
+    };
+    assert_full(&confined, &mut confined.connect().unwrap());
+
+    // Other leaders heed the container of a follower.
+    let options = || NodeOptions { join: vec![confined.peer_address()], ..NodeOptions::default() };
+    let mut others = ["second", "third"].map(|name| Node::start(name, root, options()));
+    others.iter_mut().for_each(|node| _ = node.wait_ready(LIMIT));
+    wait_until("the confined node leads nothing", LIMIT, || {
+        others[0].ask("LARDER CORDON 1");
+        let status: serde_json::Value = serde_json::from_str(&others[0].ask("LARDER STATUS JSON").text()).unwrap();
+        let nodes = status["nodes"].as_array().unwrap();
+        let has_all = nodes.iter().all(|node| node["copies"] == 12) && status["moves"] == serde_json::json!([]);
+        if nodes.len() == 3 && has_all && nodes[0]["leads"] == 0 { Ok(()) } else { Err(status.to_string()) }
+    });
+    assert_full(&confined, &mut others[0].connect().unwrap());
 }
 
 #[test]

@@ -115,7 +115,7 @@ fn blessings_outlast_growth_a_crash_a_full_cache_and_a_backup() {
 
 #[test]
 fn status_advises_protection_and_a_full_queue_can_drain() {
-    let cluster = Cluster::start(3, &SMALL);
+    let cluster = Cluster::start(3, &[&SMALL[..], &["--maxmemory-policy", "allkeys-lru"]].concat());
     let client = &mut cluster[0].connect().unwrap();
     expect(client, "RPUSH mail:out x", "1");
     fill(client, 12_000, 3000);
@@ -138,4 +138,49 @@ fn status_advises_protection_and_a_full_queue_can_drain() {
     expect(client, "CONFIG SET maxmemory-protect other", "OK");
     fill(client, 12_000, 3000);
     expect(client, "KEYS mail:*", "[]");
+}
+
+#[test]
+fn the_default_policy_spares_jobs_and_its_error_names_the_alternative() {
+    const JOBS: &str = "RPUSH mail 1; HSET job:1 a 1; ZADD due 1 a; SADD workers a; XADD events * a 1; JSON.SET cart $ 1; \
+                        SET arq:job:1 a EX 900; SET rq:lock a";
+    const EXISTS: &str = "EXISTS mail job:1 due workers events cart arq:job:1 rq:lock";
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &SMALL);
+        let client = &mut cluster[nodes - 1].connect().unwrap();
+        let value = "v".repeat(20_000);
+        let overfill = |client: &mut Client, name: &str| {
+            (0..2000).for_each(|key| expect(client, &format!("SET {name}:{key} {value}"), "OK"));
+        };
+        expect(client, "CONFIG GET maxmemory-policy", "[maxmemory-policy cache-lru]");
+        expect(client, &format!("{JOBS}; SET page a; RPUSH recent 1; EXPIRE recent 900; {EXISTS}"), "8");
+        overfill(client, "first");
+        expect(client, EXISTS, "8");
+        expect(client, "EXISTS page recent", "0");
+        expect(client, "OBJECT PROTECTION mail", "[cache-lru]");
+        expect(client, "EXPIRE due 900", "1");
+        overfill(client, "second");
+        expect(client, "EXISTS due mail", "1");
+
+        let mut pushes = (0..2000).map(|_| shown(&client.words(&format!("RPUSH mail {value}")).unwrap()));
+        let error = pushes.find(|reply| reply.starts_with("OOM")).unwrap();
+        assert!(error.contains("maxmemory-policy allkeys-lru would evict them"), "{error}");
+        wait_for(&cluster[0], "LARDER STATUS", "maxmemory-policy allkeys-lru evicts them");
+        expect(client, "CONFIG SET maxmemory-policy allkeys-lru", "OK");
+        overfill(client, "third");
+        expect(client, EXISTS, "0");
+    }
+}
+
+#[test]
+fn a_write_behind_a_flush_finds_its_memory() {
+    let cluster = Cluster::start(3, &[&SMALL[..], &["--keys", "spread", "--maxmemory-policy", "noeviction"]].concat());
+    let client = &mut cluster[1].connect().unwrap();
+    let value = "v".repeat(50_000);
+    for _ in 0..10 {
+        let mut replies = (0..2000).map(|key| shown(&client.words(&format!("SET {key} {value}")).unwrap()));
+        assert!(replies.any(|reply| reply.starts_with("OOM")));
+        expect(client, "FLUSHALL", "OK");
+        (0..24).for_each(|key| expect(client, &format!("SET {key} {value}"), "OK"));
+    }
 }

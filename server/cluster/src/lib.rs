@@ -33,5 +33,6 @@ pub mod rpc;
 pub mod stats;
 #[cfg(test)]
 mod tests;
+pub mod upgrade;
 
 pub use membership::startup_status::Waiting;

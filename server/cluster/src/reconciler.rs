@@ -111,6 +111,9 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// Whether the others can take the replicas of a node without refusing writes.
     fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool;
 
+    /// The latest stats of all nodes that answer.
+    fn all_stats(&self) -> crate::stats::AllStats;
+
     /// Whether this node writes checkpoints.
     fn saves(&self) -> bool;
 
@@ -175,7 +178,7 @@ async fn raise_level<N: ReconcilerNode>(
     }
     let since_ns = *upgraded_ns.get_or_insert(node.boot_ns());
     if node.boot_ns().saturating_sub(since_ns) >= UPGRADE_ENDS_AFTER.as_nanos() as u64 {
-        node.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await?;
+        node.propose(crate::upgrade::finish(state, &node.all_stats())).await?;
         tracing::info!(
             level = FeatureLevel::NEWEST.0,
             "the cluster's upgrade is finished: older programs cannot come back"

@@ -28,6 +28,9 @@ pub struct PeerStats {
     /// that evicts reports it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unevictable: BTreeMap<u16, u64>,
+    /// During an upgrade, the share of its limit that the next default policy would spare.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spared_percent: Option<u64>,
     /// Bytes received so far of each incoming snapshot.
     pub arriving: BTreeMap<u16, u64>,
     /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.

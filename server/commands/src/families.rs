@@ -39,6 +39,8 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
 /// The internal commands, indexed by `id - FIRST_INTERNAL_ID`.
 pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT,
+    &evict::EVICT_VOLATILE,
+    &evict::EVICT_CACHED,
     &expire::REMOVE_EXPIRED,
     &migrated::MIGRATED,
     &settle::SETTLE,

@@ -89,7 +89,10 @@ mod tests {
         assert!(!settings.is_given(setting!("maxmemory-policy")));
         assert_eq!(settings.live().policy(), "noeviction");
         settings.set_limited_elsewhere(true);
+        settings.adopt_level(FeatureLevel::FIFTH);
         assert_eq!(settings.live().policy(), "allkeys-lru");
+        assert!(settings.adopt_level(FeatureLevel::SPARED_KEYS) && !settings.adopt_level(FeatureLevel::FIFTH));
+        assert_eq!(settings.live().policy(), "cache-lru");
     }
 
     #[test]

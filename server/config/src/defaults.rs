@@ -3,9 +3,11 @@
 //! Their rows in the table have an empty default. A default that clients or peers can see changes when the upgrade is
 //! finished, so that they see no mixture of old and new, and the older program can come back until then.
 
+use super::live::OomCause;
 use super::store::Settings;
-use super::table::{NO_EVICTION, SETTINGS};
+use super::table::{CACHE_LRU, NO_EVICTION, SETTINGS};
 use crate::setting;
+use larder_base::feature_level::FeatureLevel;
 use std::sync::atomic::Ordering;
 
 impl Settings {
@@ -18,7 +20,30 @@ impl Settings {
     }
 
     fn default_policy(&self) -> &'static str {
-        let is_limited = self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed);
-        if is_limited { "allkeys-lru" } else { NO_EVICTION }
+        if self.is_any_node_limited() { self.default_policy_under_limit() } else { NO_EVICTION }
+    }
+
+    /// The default of `maxmemory-policy` once any node has a `maxmemory`.
+    pub fn default_policy_under_limit(&self) -> &'static str {
+        if self.live().level() >= FeatureLevel::SPARED_KEYS { CACHE_LRU } else { "allkeys-lru" }
+    }
+
+    /// Whether this node refuses growing writes near the memory limit of its container, if it has one.
+    pub fn heeds_container(&self) -> bool {
+        self.live().level() >= FeatureLevel::MEMORY_CEILING && !self.is_given(setting!("maxmemory"))
+    }
+
+    pub(super) fn oom_cause(&self, policy: &str) -> OomCause {
+        match self.is_any_node_limited() {
+            true if policy == CACHE_LRU => OomCause::SparedKeys,
+            false if self.heeds_container() && self.text(setting!("maxmemory-databases")).is_none() => {
+                OomCause::Container
+            }
+            _ => OomCause::Limit,
+        }
+    }
+
+    fn is_any_node_limited(&self) -> bool {
+        self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed)
     }
 }

@@ -38,6 +38,36 @@ impl PipelineOrder {
     }
 }
 
+/// What makes a write get `OOM`, as far as the settings tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OomCause {
+    /// `maxmemory`, or a database's quota.
+    Limit,
+    /// `maxmemory`, under the policy that spares keys.
+    SparedKeys,
+    /// The memory limit of a container, since no other limit is set.
+    Container,
+}
+
+impl OomCause {
+    const ALL: [Self; 3] = [Self::Limit, Self::SparedKeys, Self::Container];
+
+    /// The error. It begins as Redis's does, which clients look for, and names the remedy.
+    pub const fn error(self) -> &'static str {
+        match self {
+            Self::Limit => "OOM command not allowed when used memory > 'maxmemory'.",
+            Self::SparedKeys => {
+                "OOM command not allowed when used memory > 'maxmemory'. The policy cache-lru spares job queues and \
+                 collections without a TTL: maxmemory-policy allkeys-lru would evict them."
+            }
+            Self::Container => {
+                "OOM command not allowed when used memory is near the limit of a node's container. Set maxmemory to \
+                 evict keys, or give the container more memory."
+            }
+        }
+    }
+}
+
 /// The settings that are read while commands run. They are plain loads without locks.
 #[derive(Debug, Default)]
 pub struct Live {
@@ -45,6 +75,7 @@ pub struct Live {
     pub(super) maxmemory: AtomicU64,
     pub(super) machine_bytes: AtomicU64,
     pub(super) policy: AtomicU8,
+    pub(super) oom_cause: AtomicU8,
     /// `maxmemory-clients`, either in bytes or as a percentage.
     pub(super) clients_bytes: AtomicU64,
     pub(super) clients_percent: AtomicU64,
@@ -100,6 +131,10 @@ impl Live {
     /// The eviction policy: one of [`POLICIES`].
     pub fn policy(&self) -> &'static str {
         POLICIES[usize::from(self.policy.load(Ordering::Relaxed))]
+    }
+
+    pub fn oom_cause(&self) -> OomCause {
+        OomCause::ALL[usize::from(self.oom_cause.load(Ordering::Relaxed))]
     }
 
     /// How many bytes of replies may wait for all clients together; 0: no limit. A percentage refers to `maxmemory`; if

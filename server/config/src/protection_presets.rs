@@ -39,6 +39,7 @@ pub const PRESETS: &[(&str, &[&str])] = &[
         ],
     ),
     ("@dramatiq", &["dramatiq:*"]),
+    ("@arq", &["arq:*"]),
     (
         "@langgraph",
         &[

@@ -195,6 +195,11 @@ pub(super) const fn secret(setting: Setting) -> Setting {
     Setting { is_secret: true, ..setting }
 }
 
+/// A setting with values that need a feature level.
+pub(super) const fn with_later_words(setting: Setting) -> Setting {
+    Setting { check: Some(super::later_words::check), ..setting }
+}
+
 /// A text of several words.
 pub(super) const fn line(setting: Setting) -> Setting {
     Setting { is_line: true, ..setting }

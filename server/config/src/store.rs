@@ -409,6 +409,7 @@ impl Settings {
             POLICIES.iter().position(|word| *word == policy).unwrap_or(POLICIES.len() - 1) as u8,
             Ordering::Relaxed,
         );
+        live.oom_cause.store(self.oom_cause(&policy) as u8, Ordering::Relaxed);
         let clients = self.get(setting!("maxmemory-clients"));
         let percent = clients.strip_suffix('%').and_then(|percent| percent.parse().ok());
         live.clients_percent.store(percent.unwrap_or(0), Ordering::Relaxed);

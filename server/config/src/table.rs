@@ -13,7 +13,7 @@ mod storage;
 use super::redis;
 use super::setting::Setting;
 
-/// Eviction policies: Redis's, and three that weigh size against use.
+/// Eviction policies: Redis's, three that weigh size against use, and the default.
 pub const POLICIES: &[&str] = &[
     "volatile-lru",
     "volatile-lfu",
@@ -27,8 +27,12 @@ pub const POLICIES: &[&str] = &[
     "allkeys-random",
     "allkeys-lrm",
     "allkeys-auto",
+    CACHE_LRU,
     NO_EVICTION,
 ];
+
+/// The policy that spares what looks like the only copy of something.
+pub const CACHE_LRU: &str = "cache-lru";
 
 /// The policy that evicts nothing.
 pub const NO_EVICTION: &str = "noeviction";

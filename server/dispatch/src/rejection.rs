@@ -1,6 +1,7 @@
 //! The errors that dispatch itself answers, in Redis's words.
 
 use crate::replies::BUSY;
+use larder_config::OomCause;
 use larder_engine::client::registrations;
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{Args, ReplyBuffer, Slot};
@@ -35,7 +36,7 @@ pub enum Rejection {
     /// The number of keys is missing or wrong.
     BadKeys,
     /// Memory is over the limit.
-    OutOfMemory,
+    OutOfMemory(OomCause),
     /// The disk is too full for the write-ahead log of a solo partition.
     DiskFull,
     /// Fewer followers answer than `min-replicas-to-write` requires.
@@ -128,7 +129,7 @@ impl Rejection {
             }
             Self::CrossSlot => "CROSSSLOT Keys in request don't hash to the same slot",
             Self::BadKeys => "ERR Number of keys can't be greater than number of args",
-            Self::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.",
+            Self::OutOfMemory(cause) => cause.error(),
             Self::TooManyWatches => registrations::TOO_MANY,
             Self::Busy => BUSY,
             Self::DiskFull => "MISCONF Errors writing to the AOF file: No space left on device",

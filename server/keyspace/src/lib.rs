@@ -115,6 +115,9 @@ pub enum EvictionPolicy {
     NoEviction,
     /// Any item, least recently used first, exactly.
     AllKeysLru,
+    /// Like [`Self::AllKeysLru`], except for the items that look like the only copy of something: the keys of job
+    /// queues, and [collections](collections::CollectionKind::is_spared) without a deadline.
+    CacheLru,
     /// Items with a deadline, least recently used first, exactly.
     VolatileLru,
     /// Items with a deadline, the soonest deadline first.
@@ -161,7 +164,9 @@ impl EvictionPolicy {
         match self {
             Self::NoEviction => None,
             Self::AllKeysAuto => Some(EvictionOrder::HitDensity),
-            Self::AllKeysLru | Self::VolatileLru | Self::AllKeysLrm | Self::VolatileLrm => Some(EvictionOrder::Recency),
+            Self::AllKeysLru | Self::CacheLru | Self::VolatileLru | Self::AllKeysLrm | Self::VolatileLrm => {
+                Some(EvictionOrder::Recency)
+            }
             Self::VolatileTtl => Some(EvictionOrder::Deadline),
             Self::AllKeysRandom | Self::VolatileRandom => Some(EvictionOrder::Random),
             Self::AllKeysLfu | Self::VolatileLfu => Some(EvictionOrder::Frequency),

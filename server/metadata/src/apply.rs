@@ -85,6 +85,7 @@ impl MetadataState {
             C::ReleaseStop { no, incarnation } => self.release_stop(no, incarnation),
             C::ChangeSettings { replicas } => self.change_settings(replicas),
             C::RaiseLevel { to } => self.raise_level(to),
+            C::RaiseLevelKeeping { to, defaults } => self.raise_level_keeping(to, defaults),
             C::ForceLevel { to } => Ok(self.force_level(to)),
             C::Keys(order) => self.change_keys(order),
             C::SetAffinity(affinity) => self.set_affinity(affinity),
@@ -310,7 +311,7 @@ impl MetadataState {
         Ok(Applied::Done)
     }
 
-    fn raise_level(&mut self, to: FeatureLevel) -> MetadataResponse {
+    pub(super) fn raise_level(&mut self, to: FeatureLevel) -> MetadataResponse {
         match self.too_old_for(to).filter(|_| to > self.level) {
             Some(old) => Err(Refused::NodeTooOld { no: old.no, version: old.version.clone(), level: to }),
             None => Ok(self.force_level(to)),

@@ -132,6 +132,9 @@ pub enum MetadataCommand {
     },
     /// Raises the cluster's feature level, which enables the features that require it.
     RaiseLevel { to: FeatureLevel },
+    /// Like `RaiseLevel`, and stores these earlier defaults for those of the settings that have no value, because the
+    /// new ones would harm this cluster.
+    RaiseLevelKeeping { to: FeatureLevel, defaults: BTreeMap<String, String> },
     /// Raises the feature level although absent members last ran a program that does not know it. They are refused
     /// until they are upgraded.
     ForceLevel { to: FeatureLevel },
@@ -328,7 +331,7 @@ impl MetadataCommand {
     /// The lowest feature level at which this command may be proposed.
     fn level(&self) -> FeatureLevel {
         match self {
-            Self::RaiseLevel { to } => *to,
+            Self::RaiseLevel { to } | Self::RaiseLevelKeeping { to, .. } => *to,
             // Proposed at a lower level, but only while no older program runs. One that finds it in the log stops.
             Self::ForceLevel { .. } => FeatureLevel::FORCED_LEVEL,
             Self::Stopped { .. } | Self::SkipInvalidation { .. } => FeatureLevel::SKIPPED_INVALIDATIONS,

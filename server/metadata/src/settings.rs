@@ -27,6 +27,9 @@ pub struct Declarations {
     /// The version after each node's last declaration.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub declared_at: BTreeMap<NodeNo, u64>,
+    /// The settings whose value is an earlier default, which the finish of an upgrade has stored.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept_defaults: BTreeSet<String>,
 }
 
 impl Declarations {
@@ -94,12 +97,27 @@ impl MetadataState {
         if let Some(needed) = self.loss_obstacle().filter(|_| !only_new && wants_misses(&settings)) {
             return Err(Refused::LossNeeds(needed.to_owned()));
         }
+        self.declarations.kept_defaults.retain(|name| !settings.contains_key(name));
         settings.retain(|name, value| self.shared_settings.get(name) != Some(value));
         let pending = self.credentials.by_node.values().flat_map(|files| &files.pending_settings);
         for (name, value) in pending.filter(|(name, _)| settings.contains_key(*name)) {
             self.declarations.replaced.insert(fingerprint(name, value), self.declarations.version + 1);
         }
         Ok(self.put_settings(settings))
+    }
+
+    /// Whether the cluster has a value for a setting whose default is derived.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.shared_settings.get(name).is_some_and(|value| !value.is_empty())
+    }
+
+    pub(super) fn raise_level_keeping(&mut self, to: FeatureLevel, mut defaults: Values) -> MetadataResponse {
+        defaults.retain(|name, _| self.level < to && !self.is_set(name));
+        let applied = self.raise_level(to)?;
+        let names = Vec::from_iter(defaults.keys().cloned());
+        self.put_settings(defaults);
+        self.declarations.kept_defaults.extend(names);
+        Ok(applied)
     }
 
     pub(super) fn declare_settings(&mut self, node: ReplicaId, new: Declaration, edits: Edits) -> MetadataResponse {
@@ -128,6 +146,7 @@ impl MetadataState {
     fn put_settings(&mut self, mut settings: Values) -> Applied {
         settings.retain(|name, value| self.shared_settings.get(name) != Some(value));
         let has_changed = !settings.is_empty();
+        self.declarations.kept_defaults.retain(|name| !settings.contains_key(name));
         if self.level >= FeatureLevel::FILE_CREDENTIALS {
             let (replaced, version) = (&mut self.declarations.replaced, self.declarations.version + 1);
             for (name, before) in self.shared_settings.iter().filter(|(name, _)| settings.contains_key(*name)) {

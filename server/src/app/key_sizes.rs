@@ -4,10 +4,12 @@
 
 use super::node::Node;
 use larder_base::clock;
+use larder_base::ids::DatabaseNo;
 use larder_commands::server::save::writes;
 use larder_config::setting;
-use larder_engine::node::protection::{BLESSED, ProtectedKeys};
+use larder_engine::node::protection::{BLESSED, ProtectedKeys, SPARED};
 use larder_engine::node::{Bus, NodeStats};
+use larder_keyspace::{EvictionPolicy, Keyspace};
 use larder_replication::partition::{Partition, PartitionState, Role};
 use larder_telemetry::{KeyUse, ScannedItem, SizeScan};
 use std::sync::Arc;
@@ -26,7 +28,8 @@ pub(super) async fn run(node: Arc<Node>) {
     loop {
         let begun = Instant::now();
         let dataset: usize = node.partitions().iter().map(|partition| partition.memory_bytes()).sum();
-        let settings = (node.settings.get(setting!("key-prefix-delimiter")), node.maintenance.protection());
+        let eviction = (node.maintenance.protection(), node.settings.live().policy());
+        let settings = (node.settings.get(setting!("key-prefix-delimiter")), eviction);
         let state = Some((writes(&node.stats), node.log_position(), node.leader_fingerprint(), dataset, settings));
         if state != before {
             before = state;
@@ -45,6 +48,14 @@ pub(super) async fn run(node: Arc<Node>) {
 
 fn leads(state: &PartitionState) -> bool {
     matches!(state.role, Role::Solo | Role::Leader)
+}
+
+/// The first rule that keeps `key` of the selected `database` from being evicted.
+fn protecting_rule<'a>(keyspace: &'a Keyspace, database: DatabaseNo, key: &[u8]) -> Option<&'a str> {
+    let policies = keyspace.policies();
+    let is_spared = || policies.of(database) == EvictionPolicy::CacheLru && keyspace.is_spared(key);
+    let pattern = policies.protection.as_ref().and_then(|rules| rules.rule_of(key));
+    pattern.or_else(|| keyspace.is_blessed(key).then_some(BLESSED)).or_else(|| is_spared().then_some(SPARED))
 }
 
 /// Scans one partition; `None` if this node does not lead it.
@@ -77,8 +88,7 @@ async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<(Size
                         bytes: bytes as u64,
                     };
                     sizes.add(&item);
-                    let rule = state.keyspace.policies().protection.as_ref().and_then(|rules| rules.rule_of(key));
-                    if let Some(rule) = rule.or_else(|| state.keyspace.is_blessed(key).then_some(BLESSED)) {
+                    if let Some(rule) = protecting_rule(&state.keyspace, database, key) {
                         protected.add(rule, &item);
                     }
                 });
@@ -92,7 +102,7 @@ async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<(Size
 #[cfg(test)]
 mod tests {
     use super::*;
-    use larder_base::ids::{DatabaseNo, PartitionId};
+    use larder_base::ids::PartitionId;
     use larder_keyspace::{Deadline, HashSeed};
 
     #[tokio::test]

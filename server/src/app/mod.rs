@@ -8,6 +8,7 @@ mod cli;
 mod client_handoff;
 mod cluster_clients;
 mod console;
+mod container;
 mod credentials;
 mod descriptors;
 mod dev;

@@ -55,9 +55,10 @@ pub(super) async fn watch_memory(settings: Arc<Settings>) {
         if limit == 0 {
             return;
         }
-        if checked.replace((limit, maxmemory)) != Some((limit, maxmemory)) {
+        let given = settings.is_given(setting!("maxmemory")).then_some(maxmemory);
+        if checked.replace((limit, given)) != Some((limit, given)) {
             let is_confined = system::control_groups().memory_bytes() == Some(limit);
-            if let Some(risk) = risk(limit, maxmemory, is_confined) {
+            if let Some(risk) = risk(limit, given, is_confined) {
                 tracing::warn!(memory = size(limit), "{risk}");
             }
         }
@@ -75,13 +76,14 @@ pub(super) async fn watch_memory(settings: Arc<Settings>) {
     }
 }
 
-/// What is wrong with `maxmemory` under this limit, which is that of a control group if `is_confined`.
-fn risk(limit: u64, maxmemory: u64, is_confined: bool) -> Option<String> {
+/// What is wrong with `maxmemory`, if that is set, under this limit, which is that of a control group if `is_confined`.
+fn risk(limit: u64, maxmemory: Option<u64>, is_confined: bool) -> Option<String> {
     let problem = match maxmemory {
-        0 if is_confined => {
-            "this node has a memory limit but no maxmemory: the kernel kills it when its data outgrows the limit"
+        None if is_confined => "this node has a memory limit but no maxmemory: near the limit, writes get OOM",
+        Some(0) if is_confined => {
+            "this node has a memory limit, and maxmemory is 0: the kernel kills it when its data outgrows the limit"
         }
-        _ if maxmemory > limit / 10 * 9 => {
+        Some(maxmemory) if maxmemory > limit / 10 * 9 => {
             "maxmemory is over 90% of this node's memory: the kernel may kill it before maxmemory is reached"
         }
         _ => return None,
@@ -120,16 +122,17 @@ mod tests {
 
     #[test]
     fn a_missing_maxmemory_is_a_risk_under_a_limit_and_a_high_one_anywhere() {
-        assert!(risk(1000, 0, true).unwrap().contains("no maxmemory"));
-        assert!(risk(1000, 901, false).unwrap().contains("over 90%"));
-        assert_eq!((risk(1000, 0, false), risk(1000, 900, true)), (None, None));
+        assert!(risk(1000, None, true).unwrap().contains("writes get OOM"));
+        assert!(risk(1000, Some(0), true).unwrap().contains("the kernel kills it"));
+        assert!(risk(1000, Some(901), false).unwrap().contains("over 90%"));
+        assert_eq!((risk(1000, None, false), risk(1000, Some(900), true)), (None, None));
     }
 
     #[test]
     fn the_advice_is_the_largest_size_that_meets_the_sizing_rule() {
         for (limit_mib, advised) in [(130, "1mb"), (256, "102mb"), (768, "512mb"), (32_768, "26112mb")] {
             let limit = limit_mib << 20;
-            for maxmemory in [0, limit] {
+            for maxmemory in [None, Some(limit)] {
                 let warning = risk(limit, maxmemory, true).unwrap();
                 assert!(warning.contains(&format!("Set maxmemory to {advised} or less")), "{warning}");
             }

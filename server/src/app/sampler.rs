@@ -48,7 +48,7 @@ fn limit_clients(node: &Node) {
 }
 
 /// Has each core return its free pages to the system.
-fn give_back(node: &Node) {
+pub(super) fn give_back(node: &Node) {
     for core in &node.cores {
         core.spawn(async { reclaim::give_back() });
     }
@@ -65,7 +65,7 @@ pub(super) async fn watch_resident(node: Arc<Node>) {
             forecast_ns = clock::boot_ns();
             node.maintenance.update_forecast();
         }
-        budget.headroom.measure();
+        budget.headroom.measure(budget.container_room());
         limit_clients(&node);
         let limit = budget.limit_bytes();
         let near = limit != 0 && budget.used_bytes() > limit / 4 * 3;

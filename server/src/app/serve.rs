@@ -189,7 +189,7 @@ async fn serve(
         return Ok(());
     };
     let cluster = cluster.map_err(failed)?;
-    join_settings(&cluster, &waiting).await;
+    join_settings(&cluster, &waiting).await?;
     let node = wiring::new_node(&waiting, cluster, &cores, unloaded);
     wiring::start_services(&node, &core).await;
     // Before any client is let in.
@@ -276,8 +276,10 @@ fn start_http(waiting: &Arc<WaitingNode>, listeners: Vec<StdListener>, core: &Ha
 }
 
 /// Applies the cluster-wide settings, including edits in this node's file, before the node serves or evicts.
-async fn join_settings(cluster: &Arc<ClusterNode>, waiting: &WaitingNode) {
+async fn join_settings(cluster: &Arc<ClusterNode>, waiting: &WaitingNode) -> Result<(), ExitError> {
     let WaitingNode { settings, core, .. } = waiting;
+    settings.adopt_level(cluster.state().level);
+    settings.check_configured().map_err(misconfigured)?;
     // The other nodes may have named a CA that is in its grace period.
     waiting.certificates.refresh();
     let (declaring, own) = (Arc::clone(cluster), Arc::clone(settings));
@@ -293,6 +295,7 @@ async fn join_settings(cluster: &Arc<ClusterNode>, waiting: &WaitingNode) {
             );
         }
     }
+    Ok(())
 }
 
 fn facts(settings: &Settings, bound: &BoundSockets) -> std::io::Result<NodeFacts> {

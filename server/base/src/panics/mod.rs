@@ -17,6 +17,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// What was being changed by the code that panicked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +113,14 @@ pub fn escalate(command: &str) -> ! {
     panic!("the internal command {command} has panicked");
 }
 
+/// How much more memory the process's container can hold.
+static ROOM_BYTES: AtomicUsize = AtomicUsize::new(usize::MAX);
+
+/// Sets the most that [`require_memory`] grants. A container's limit fails no allocation: the kernel kills the process.
+pub fn limit_memory(room_bytes: Option<usize>) {
+    ROOM_BYTES.store(room_bytes.unwrap_or(usize::MAX), Ordering::Relaxed);
+}
+
 /// Abandons the running handler unless the process can allocate `bytes` more. A failed allocation would end the
 /// process, and an ordinary error would not do, since other replicas may have the memory.
 #[inline]
@@ -122,7 +131,9 @@ pub fn require_memory(bytes: usize) {
     const SPARE_BYTES: usize = 16 << 20;
     if bytes >= CHECKED_BYTES_MIN {
         let mut probe = Vec::<u8>::new();
-        if std::hint::black_box(&mut probe).try_reserve_exact(bytes.saturating_add(SPARE_BYTES)).is_err() {
+        if bytes > ROOM_BYTES.load(Ordering::Relaxed)
+            || std::hint::black_box(&mut probe).try_reserve_exact(bytes.saturating_add(SPARE_BYTES)).is_err()
+        {
             resume_unwind(Box::new(Caught::OutOfMemory));
         }
         std::hint::black_box(&probe);

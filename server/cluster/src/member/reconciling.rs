@@ -78,6 +78,10 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
         planning::can_spare(state, &self.all_stats(), no)
     }
 
+    fn all_stats(&self) -> crate::stats::AllStats {
+        Self::all_stats(self)
+    }
+
     fn saves(&self) -> bool {
         self.replicas.retention.saves()
     }

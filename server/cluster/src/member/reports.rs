@@ -2,6 +2,7 @@
 
 use super::Member;
 use crate::stats::{AllStats, PeerStats};
+use crate::upgrade;
 use larder_engine::node::NodeReport;
 use openraft::AsyncRuntime;
 use std::sync::atomic::Ordering;
@@ -26,6 +27,10 @@ impl<RT: AsyncRuntime> Member<RT> {
             stats.held.insert(partition.id().0, partition.memory_bytes() as u64);
             let unevictable = stats.evicts.then(|| partition.unevictable_bytes()).flatten().filter(|bytes| *bytes > 0);
             stats.unevictable.extend(unevictable.map(|bytes| (partition.id().0, bytes as u64)));
+        }
+        if stats.evicts && upgrade::changes_policy(&self.metadata.state()) {
+            let spared: usize = self.routes.partitions().iter().filter_map(|it| it.spared_bytes()).sum();
+            stats.spared_percent = Some(100 * spared as u64 / stats.budget_bytes.max(1));
         }
         for group in self.replicas.groups() {
             let (bytes, speed) = group.arrivals();

@@ -5,7 +5,7 @@ use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
-use larder_config::{Values, protection::SETTING};
+use larder_config::Values;
 use larder_engine::node::UpdateError;
 use larder_metadata::MetadataCommand;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ const ROUND: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
-/// Changes cluster-wide settings among which `maxmemory-protect` is not empty.
+/// Changes cluster-wide settings that protect keys: `maxmemory-protect` is not empty, or the policy is `cache-lru`.
 pub(super) async fn set(node: &ClusterNode, settings: Values) -> Result<(), UpdateError> {
     let revision = node.propose_revision(MetadataCommand::SetClusterSettings { settings, only_new: false }).await?;
     let (revision, deadline, mut confirmed) = (revision.unwrap_or(0), Instant::now() + PATIENCE, BTreeSet::new());
@@ -35,7 +35,8 @@ pub(super) async fn set(node: &ClusterNode, settings: Values) -> Result<(), Upda
             leaders.chain(responsive).chain([node.no()]).filter(|no| !confirmed.contains(no)).collect();
         let Some(first) = due.first() else { return Ok(()) };
         if Instant::now() >= deadline {
-            let reason = format!("node {first} has not confirmed {SETTING}, and may still evict these keys; try again");
+            let reason =
+                format!("node {first} has not confirmed the change, and may still evict these keys; try again");
             return Err(UpdateError::Undecided(reason));
         }
         let answers = join_all(due.iter().copied().map(&ask)).await;

@@ -163,6 +163,10 @@ impl ReconcilerNode for Leader {
         true
     }
 
+    fn all_stats(&self) -> crate::stats::AllStats {
+        Default::default()
+    }
+
     fn saves(&self) -> bool {
         true
     }

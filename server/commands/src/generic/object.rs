@@ -5,9 +5,12 @@ use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
 use larder_config::setting;
 use larder_engine::exec::number;
-use larder_engine::node::{node_of, protection::BLESSED};
+use larder_engine::node::{
+    node_of,
+    protection::{BLESSED, SPARED},
+};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
-use larder_keyspace::{EvictionOrder, ValueRef};
+use larder_keyspace::{EvictionOrder, EvictionPolicy, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static OBJECT: CommandSpec = CommandSpec {
@@ -149,8 +152,10 @@ fn protection(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     let setting = node.map(|node| node.settings().get(setting!("maxmemory-protect"))).unwrap_or_default();
     let rules = larder_config::protection::parse(&setting).into_iter().flatten();
     let matching = rules.filter(|(_, pattern)| pattern.matches(key)).map(|(name, _)| name);
-    let reasons =
-        std::collections::BTreeSet::from_iter(matching.chain(context.keyspace.is_blessed(key).then_some(BLESSED)));
+    let keyspace = &context.keyspace;
+    let is_spared = keyspace.policies().of(keyspace.database()) == EvictionPolicy::CacheLru && keyspace.is_spared(key);
+    let others = [keyspace.is_blessed(key).then_some(BLESSED), is_spared.then_some(SPARED)];
+    let reasons = std::collections::BTreeSet::from_iter(matching.chain(others.into_iter().flatten()));
     reply.array_header(reasons.len());
     reasons.iter().for_each(|reason| reply.bulk(reason.as_bytes()));
     Ok(())

@@ -127,7 +127,7 @@ impl Coordinator {
         let grows: fn(&CommandSpec) -> bool = |spec| spec.flags.contains(Flags::DENYOOM);
         let writes: fn(&CommandSpec) -> bool = CommandSpec::needs_durability;
         let (is_refused, rejection) = match settled {
-            Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (grows, Rejection::OutOfMemory),
+            Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (grows, self.router.out_of_memory()),
             Delivery::Failed(Failure::DiskFull) if !routed.whole => (writes, Rejection::DiskFull),
             Delivery::Failed(Failure::TooFewReplicas) if !routed.whole => (writes, Rejection::TooFewReplicas),
             settled => return settled,

@@ -3,6 +3,7 @@
 use super::Router;
 use crate::batch::EncodedBatch;
 use crate::clock::ClockReading;
+use crate::rejection::Rejection;
 use crate::watched_keys::WatchedKeys;
 use larder_commands::scripting::eval::unknown_digest;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -49,6 +50,11 @@ impl Router {
             self.run_in_turn(partition, &batch, watched, ClockReading { boot_ns: now.boot_ns, ..self.now() }).await
         })
         .await
+    }
+
+    /// The error for a write that finds the memory full.
+    pub fn out_of_memory(&self) -> Rejection {
+        Rejection::OutOfMemory(self.node.settings().live().oom_cause())
     }
 
     /// Whether there is memory for the writes of an encoded batch.

@@ -98,7 +98,7 @@ impl Router {
             Failure::Down => Rejection::Down,
             Failure::KeysMoved => Rejection::KeysMoved,
             Failure::KeysSpread => Rejection::CrossSlot,
-            Failure::OutOfMemory => Rejection::OutOfMemory,
+            Failure::OutOfMemory => self.out_of_memory(),
             Failure::DiskFull => Rejection::DiskFull,
             Failure::TooFewReplicas => Rejection::TooFewReplicas,
             Failure::Locked => Rejection::Locked,

@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 
 /// Stands for BLESS among the names of rules.
 pub const BLESSED: &str = "blessed";
+/// Stands for the eviction policy that spares keys.
+pub const SPARED: &str = larder_config::CACHE_LRU;
+/// An upgrade does not change to that policy if it would spare more than this share of a node's limit.
+pub const SPARED_PERCENT_MAX: u64 = 50;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtectedSize {

@@ -222,6 +222,12 @@ pub struct SettingsStatus {
     /// By node number, how the passwords and users in its files differ from the cluster's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub file_warnings: BTreeMap<u32, Vec<String>>,
+    /// The settings whose value is an earlier default, which the finish of an upgrade has stored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_defaults: Vec<String>,
+    /// Until the upgrade is finished, the highest share of a node's limit that the next default policy would spare.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spared_percent: Option<u64>,
     /// While old and new credentials are both valid, the nodes that have yet to restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_rollout: Option<Vec<u32>>,

@@ -27,6 +27,7 @@ use futures::FutureExt;
 use larder_base::ids::{DatabaseNo, UserNo};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::planted::{Bug, planted};
+use larder_config::OomCause;
 use larder_keyspace::Extent;
 use larder_keyspace::key_map::Ownership;
 use larder_lua::{Host, LogLevel};
@@ -43,7 +44,6 @@ const AGAIN: &str = "AGAIN";
 /// A distributed script is registered as long-running once it has waited for this long.
 const WAITED_LONG: Duration = Duration::from_millis(100);
 pub const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
-const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 /// OOM promises that nothing was written, so a script that has written fails with these instead.
 const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
 const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
@@ -220,7 +220,9 @@ impl<'c, 'k> Runner<'c, 'k> {
         }
         // A script that has already written continues although memory is full, up to the limit of a request.
         if !self.permits.growth && !self.wrote && entry.has(Flags::DENYOOM) {
-            return Err(FULL);
+            return Err(node_of(self.scripts)
+                .map_or(OomCause::Limit, |node| node.settings().live().oom_cause())
+                .error());
         }
         if self.wrote && entry.is_write() && self.has_written_too_much(entry) {
             return Err(TOO_MUCH);

@@ -22,6 +22,7 @@ use super::transaction::selected_after;
 use super::{ClientExecutor, Next, Prerequisite};
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
+use larder_config::OomCause;
 use larder_config::PipelineOrder;
 use larder_dispatch::rejection::Rejection;
 use larder_engine::acl::denials::Origin;
@@ -185,7 +186,7 @@ impl ClientExecutor {
         }
         let counted_bytes = all_bytes.saturating_sub(transaction.longest_bytes.max(args.span_bytes()));
         if counted_bytes > budget::request_bytes_max(self.runner.dispatcher.node.settings().live()) {
-            return Err(Rejection::OutOfMemory);
+            return Err(Rejection::OutOfMemory(OomCause::Limit));
         }
         match candidate.keys {
             Keys::None if entry.is_data() => Err(Rejection::BadKeys),

@@ -6,6 +6,7 @@
 
 use super::transaction::queue::Transaction;
 use larder_base::feature_level::FeatureLevel;
+use larder_config::OomCause;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::{Dispatcher, Durability, key_positions};
 use larder_engine::acl::denials::Origin;
@@ -415,18 +416,18 @@ fn lacks_followers(state: &GateState<'_>, keys: Keys, wanted: usize) -> bool {
 fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let dispatcher = state.dispatcher;
     if candidate.entry.controls(Control::Exec) {
-        return if has_memory_for_exec(state) { Ok(()) } else { Err(Rejection::OutOfMemory) };
+        return if has_memory_for_exec(state) { Ok(()) } else { Err(dispatcher.router.out_of_memory()) };
     }
     let bytes = candidate.args.span_bytes();
     let is_long = bytes >= LARGE_BYTES as usize;
     let grows = candidate.entry.has(Flags::DENYOOM);
     if is_long && (grows || state.transaction.is_some()) && !dispatcher.memory.may_ever_hold(bytes) {
-        return Err(Rejection::OutOfMemory);
+        return Err(Rejection::OutOfMemory(OomCause::Limit));
     }
     // As in Redis, this holds for any queued command: a transaction could take all memory before any of it was
     // executed.
     if state.transaction.is_some() && !candidate.entry.spec.runs_in_multi && !dispatcher.memory.admit_queued() {
-        return Err(Rejection::OutOfMemory);
+        return Err(dispatcher.router.out_of_memory());
     }
     if candidate.entry.spec.runs_scripts
         && let Keys::OnePartition(place) = candidate.keys
@@ -438,7 +439,7 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
     if !grows || fits_database(state, candidate, bytes) && fits_partitions(state, candidate, bytes) {
         return Ok(());
     }
-    Err(Rejection::OutOfMemory)
+    Err(dispatcher.router.out_of_memory())
 }
 
 /// Whether there is memory for the commands that were queued.

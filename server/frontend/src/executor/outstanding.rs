@@ -11,6 +11,7 @@ use super::runner::reply_window::{Round, release_spare};
 use super::{ClientExecutor, cut_reads};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use larder_config::OomCause;
 use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
@@ -209,7 +210,7 @@ impl ClientExecutor {
     /// Answers a command that was discarded as it arrived, since there is no memory for it.
     pub fn refuse_discarded(&mut self, out: &mut ReplyBuffer) {
         let mark = out.len();
-        self.refuse(&Rejection::OutOfMemory, Args::new(&[], &[]), out);
+        self.refuse(&Rejection::OutOfMemory(OomCause::Limit), Args::new(&[], &[]), out);
         self.end_command(mark, out);
     }
 

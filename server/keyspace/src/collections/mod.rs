@@ -58,6 +58,13 @@ pub enum CollectionKind {
     Bloom,
 }
 
+impl CollectionKind {
+    /// Whether [`CacheLru`](crate::EvictionPolicy::CacheLru) spares such a collection while it has no deadline.
+    pub fn is_spared(self) -> bool {
+        self != Self::Bloom
+    }
+}
+
 /// The first byte of a small collection, and of the encoding of a large one.
 pub(crate) mod form {
     pub(crate) const HASH: u8 = 1;

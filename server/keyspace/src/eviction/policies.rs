@@ -12,6 +12,8 @@ pub struct Policies {
     pub own: Arc<[(DatabaseNo, EvictionPolicy)]>,
     /// The keys that no policy evicts.
     pub protection: Option<Arc<ProtectionRules>>,
+    /// The keys of job queues, which [`EvictionPolicy::CacheLru`] spares whatever their type and deadline.
+    pub queues: Option<Arc<ProtectionRules>>,
 }
 
 /// An eviction group: databases that share one eviction order.

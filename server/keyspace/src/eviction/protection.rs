@@ -1,6 +1,7 @@
-//! Keys that are never evicted: those that match a pattern of `maxmemory-protect`, and blessed ones.
+//! Keys that are never evicted: those that match a pattern of `maxmemory-protect`, blessed ones, and those that the
+//! policy `cache-lru` spares.
 //!
-//! Patterns are a setting of the node, which only the choice of victims reads. Blessings are replicated state.
+//! Patterns and policies are settings of the node, which only the choice of victims reads. Blessings are replicated state.
 
 use larder_base::layout::Pattern;
 use std::collections::BTreeSet;
@@ -78,6 +79,10 @@ impl ProtectionRules {
 #[derive(Default)]
 pub(crate) struct Protection {
     pub rules: Option<Arc<ProtectionRules>>,
+    /// See [`Policies::queues`](crate::Policies::queues).
+    pub queues: Option<Arc<ProtectionRules>>,
+    /// Whether the policy is [`CacheLru`](crate::EvictionPolicy::CacheLru).
+    pub spares: bool,
     /// The hashes of the blessed keys, and so in the order of SCAN.
     blessed: BTreeSet<u64>,
     /// The share of protected items in the latest sample.
@@ -87,7 +92,13 @@ pub(crate) struct Protection {
 impl Protection {
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.rules.is_none() && self.blessed.is_empty()
+        !self.spares && !self.has_rules()
+    }
+
+    /// Whether any pattern or blessing is in force.
+    #[inline]
+    pub fn has_rules(&self) -> bool {
+        self.rules.is_some() || !self.blessed.is_empty()
     }
 
     #[inline]
@@ -95,9 +106,15 @@ impl Protection {
         self.blessed.len() * BLESSING_BYTES
     }
 
+    /// Whether `key` matches a pattern, or is blessed.
     #[inline]
     pub fn covers(&self, key: &[u8], hash: impl FnOnce() -> u64) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.rule_of(key).is_some()) || self.is_blessed(hash)
+    }
+
+    #[inline]
+    pub fn is_queue(&self, key: &[u8]) -> bool {
+        self.queues.as_ref().is_some_and(|queues| queues.rule_of(key).is_some())
     }
 
     #[inline]

@@ -8,10 +8,11 @@ use larder_base::random::SplitMix;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-const POLICIES: [EvictionPolicy; 9] = {
+const POLICIES: [EvictionPolicy; 10] = {
     use EvictionPolicy::*;
     [
         AllKeysLru,
+        CacheLru,
         AllKeysLfu,
         AllKeysRandom,
         AllKeysGdsf,
@@ -30,11 +31,16 @@ struct Item {
     used: u64,
     deadline: Option<u64>,
     is_blessed: bool,
+    is_list: bool,
 }
+
+/// The first byte of the keys of queues.
+const QUEUE: u8 = 3;
 
 fn configure(keyspace: &mut Keyspace, policy: EvictionPolicy, prefixes: &[u8]) {
     let protection = ProtectionRules::new(prefixes.iter().map(|byte| ("", Pattern::prefix(&[*byte]))).collect());
-    keyspace.set_policies(&Policies { protection, ..Policies::common(policy) });
+    let queues = ProtectionRules::new(vec![("", Pattern::prefix(&[QUEUE]))]);
+    keyspace.set_policies(&Policies { protection, queues, ..Policies::common(policy) });
 }
 
 fn victims(keyspace: &mut Keyspace, count: usize) -> Vec<Name> {
@@ -62,9 +68,15 @@ fn change(keyspace: &mut Keyspace, model: &mut BTreeMap<Name, Item>, rng: &mut S
         _ => {
             let deadline = (rng.below(2) == 0).then(|| 1 + rng.next_u64() % (1 << 40));
             let (value, at) = (vec![0; [1, 1, 1, 300, 20_000][rng.below(5)]], deadline.map(Deadline::At));
-            keyspace.set_string(&key, &value, at.unwrap_or(Deadline::Clear), Some(used));
+            let is_list = rng.below(3) == 0;
+            if is_list {
+                let list = keyspace.build(CollectionKind::List, |edit| ListMut(edit).push(End::Left, &value));
+                keyspace.store_collection(&key, list, at.unwrap_or(Deadline::Clear), Some(used));
+            } else {
+                keyspace.set_string(&key, &value, at.unwrap_or(Deadline::Clear), Some(used));
+            }
             let item = model.entry(name).or_default();
-            (item.used, item.deadline) = (used, deadline);
+            (item.used, item.deadline, item.is_list) = (used, deadline, is_list);
         }
     }
 }
@@ -97,7 +109,11 @@ proptest! {
             (0..30).for_each(|step| change(&mut keyspace, &mut model, &mut rng, 1000 * round + step + 1));
             keyspace.estimate_evictable(EvictionGroup::Under(policy));
             let is_evictable = |((_, key), item): &(&Name, &Item)| {
-                !item.is_blessed && !prefixes.contains(&key[0]) && (item.deadline.is_some() || !policy.is_volatile())
+                let is_spared = match policy {
+                    EvictionPolicy::CacheLru => key[0] == QUEUE || item.is_list && item.deadline.is_none(),
+                    _ => policy.is_volatile() && item.deadline.is_none(),
+                };
+                !item.is_blessed && !prefixes.contains(&key[0]) && !is_spared
             };
             let mut expected: Vec<Name> = model.iter().filter(is_evictable).map(|(name, _)| name.clone()).collect();
             let mut offered = victims(&mut keyspace, usize::MAX);
@@ -157,6 +173,26 @@ fn a_few_victims_are_found_among_many_pages_and_all_after_the_pattern_has_gone()
             keyspace.remove(&key);
         }
         assert_eq!(keyspace.len(), 0, "{policy:?}");
+    }
+}
+
+#[test]
+fn a_spared_list_is_a_victim_once_it_has_a_deadline_is_a_string_or_the_policy_has_changed() {
+    let changes: [fn(&mut Keyspace); 3] = [
+        |keyspace| assert!(keyspace.set_deadline(b"jobs", Some(9))),
+        |keyspace| _ = keyspace.set_string(b"jobs", b"12345", Deadline::Clear, None),
+        |keyspace| configure(keyspace, EvictionPolicy::AllKeysLru, b""),
+    ];
+    for change in changes {
+        let mut keyspace = Keyspace::new(HashSeed::default());
+        configure(&mut keyspace, EvictionPolicy::CacheLru, b"");
+        let list = keyspace.build(CollectionKind::List, |edit| ListMut(edit).push(End::Left, b"job"));
+        keyspace.store_collection(b"jobs", list, Deadline::Clear, Some(1));
+        assert_eq!(victims(&mut keyspace, 1), []);
+        assert!(keyspace.is_spared(b"jobs") && keyspace.unevictable_bytes() > 0);
+        change(&mut keyspace);
+        assert_eq!(victims(&mut keyspace, 1), [(DatabaseNo(0), b"jobs".to_vec())]);
+        assert_eq!(keyspace.unevictable_bytes(), 0);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Estimates the memory that no eviction can free.
 
 use super::byte_sampler::ByteSampler;
+use crate::storage::arena::Ref;
 use crate::storage::items::Items;
 use larder_base::random::mix;
 
@@ -14,10 +15,18 @@ pub(super) fn bytes_without_ttl(items: &Items, draws: usize) -> usize {
     if items.deadlines.len() == 0 {
         return items.bytes();
     }
+    items.bytes() - bytes_where(items, draws, |at| items.heap.deadline(at).is_some())
+}
+
+/// The memory of the items that [`CacheLru`](crate::EvictionPolicy::CacheLru) spares, or would spare.
+pub(super) fn spared_bytes(items: &Items, draws: usize) -> usize {
+    if items.table.len() == 0 { 0 } else { bytes_where(items, draws, |at| items.heap.is_spared(at)) }
+}
+
+fn bytes_where(items: &Items, draws: usize, is_meant: impl Fn(Ref) -> bool) -> usize {
     let mut sampler = ByteSampler::default();
     let sample = (1..=draws as u64).filter_map(|draw| sampler.draw(&items.heap, mix(draw)));
-    let with_ttl = sample.filter(|at| items.heap.deadline(*at).is_some()).count();
-    items.bytes() - items.bytes() * with_ttl / draws.max(1)
+    items.bytes() * sample.filter(|at| is_meant(*at)).count() / draws.max(1)
 }
 
 #[cfg(test)]

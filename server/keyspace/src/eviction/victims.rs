@@ -4,7 +4,8 @@ use super::access_log::{Access, AccessKind, AccessReport, GROUP, Horizon};
 use super::deferred_reads::Sweeper;
 use super::frequency::{self, SAMPLES};
 use super::recency::AccessTracking;
-use super::unevictable::{DRAWS, bytes_without_ttl};
+use super::unevictable::{DRAWS, bytes_without_ttl, spared_bytes};
+use crate::collections::CollectionKind;
 use crate::miss_ratio::shadow::ShadowCaches;
 use crate::miss_ratio::{Event, Lookups, Tap};
 use crate::snapshot::reader::Change;
@@ -90,7 +91,7 @@ impl Keyspace {
         self.all().map(|region| region.evictable_estimate(group)).sum()
     }
 
-    /// Whether any pattern or blessing is in force.
+    /// Whether any pattern or blessing is in force, or a policy that spares keys.
     pub fn has_protection(&self) -> bool {
         self.all().flat_map(Region::all_items).any(|(_, items)| !items.heap.protection.is_empty())
     }
@@ -112,7 +113,20 @@ impl Keyspace {
     /// Whether a key is blessed, or matches `maxmemory-protect`.
     pub fn is_protected(&self, key: &[u8]) -> bool {
         let protection = &self.of(key).items.heap.protection;
-        !protection.is_empty() && protection.covers(key, || self.hash(key))
+        protection.has_rules() && protection.covers(key, || self.hash(key))
+    }
+
+    /// Whether [`EvictionPolicy::CacheLru`] would spare the item at `key`, expired or not.
+    pub fn is_spared(&self, key: &[u8]) -> bool {
+        let items = &self.of(key).items;
+        items.find(self.hash(key), key).is_some_and(|Found { at, .. }| items.heap.is_spared(at))
+    }
+
+    /// The deadline and the kind of the item at `key`, expired or not. Unlike its protection, all replicas agree on
+    /// them.
+    pub fn deadline_and_kind(&self, key: &[u8]) -> Option<(Option<UnixMs>, Option<CollectionKind>)> {
+        let items = &self.of(key).items;
+        items.find(self.hash(key), key).map(|Found { at, .. }| (items.heap.deadline(at), items.heap.kind(at)))
     }
 
     /// Sets or clears the blessing of the item at `key`, if there is one, and returns whether that has changed it. The
@@ -295,18 +309,26 @@ impl Keyspace {
         self.all_mut().any(|region| !region.expired_keys(time, 1).is_empty())
     }
 
-    /// The memory of the items that their database's policy does not evict. Under a `volatile` policy those are the
-    /// items without a TTL, whose share is estimated from a sample.
+    /// The memory of the items that their database's policy does not evict. Unless that is all or none, it is
+    /// estimated from a sample.
     pub fn unevictable_bytes(&self) -> usize {
         let (policies, total) = (self.policies(), self.memory_bytes().max(1));
         let databases = self.all().flat_map(|region| region.all_items());
         databases
             .map(|(database, items)| match policies.of(database) {
                 EvictionPolicy::NoEviction => items.bytes(),
+                EvictionPolicy::CacheLru => spared_bytes(items, (DRAWS * items.bytes()).div_ceil(total)),
                 policy if policy.is_volatile() => bytes_without_ttl(items, (DRAWS * items.bytes()).div_ceil(total)),
                 _ => 0,
             })
             .sum()
+    }
+
+    /// An estimate of the memory that [`EvictionPolicy::CacheLru`] would spare if it were the common policy.
+    pub fn spared_bytes(&self) -> usize {
+        let (policies, total) = (self.policies(), self.memory_bytes().max(1));
+        let databases = self.all().flat_map(Region::all_items).filter(|(database, _)| !policies.is_own(*database));
+        databases.map(|(_, items)| spared_bytes(items, (DRAWS * items.bytes()).div_ceil(total))).sum()
     }
 
     /// Passes the counts of reads since the last call to the shadow caches, and connects to `caches` from now on.

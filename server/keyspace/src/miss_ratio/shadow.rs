@@ -122,7 +122,7 @@ impl ShadowCaches {
     pub fn curve(&self, policy: EvictionPolicy) -> Option<Curve> {
         // A few hot keys make a sample's own hit ratio unreliable. Differences in misses do not depend on those keys.
         let anchor = match policy {
-            EvictionPolicy::AllKeysLru => REAL,
+            EvictionPolicy::AllKeysLru | EvictionPolicy::CacheLru => REAL,
             EvictionPolicy::AllKeysAuto => SCALES.len() + REAL,
             _ => CACHES,
         };

@@ -49,6 +49,19 @@ fn key_in<'a>(overflows: &'a OverflowValues, chunk: &'a [u8], parts: Parts) -> &
     parts.key(chunk)
 }
 
+/// Whether [`CacheLru`](crate::EvictionPolicy::CacheLru) spares the item in a chunk.
+#[inline]
+fn is_spared_in(overflows: &OverflowValues, protection: &Protection, chunk: &[u8]) -> bool {
+    let parts = Parts::of(chunk);
+    // Only a large collection can be of a kind that is not spared.
+    let is_of_spared_kind = || match parts.has_overflow().then(|| &overflows.get(parts.overflow(chunk)).body) {
+        Some(Body::Large(large)) => large.kind().is_spared(),
+        _ => true,
+    };
+    parts.is_collection() && !parts.has_deadline() && is_of_spared_kind()
+        || protection.is_queue(key_in(overflows, chunk, parts))
+}
+
 impl Hashes for Heap {
     fn hash(&self, at: Ref) -> u64 {
         self.hash_at(at)
@@ -110,18 +123,26 @@ impl Heap {
 
     #[inline]
     pub(crate) fn is_protected(&self, at: Ref) -> bool {
-        !self.protection.is_empty() && self.protection.covers(self.key(at), || self.hash_at(at))
+        !self.protection.is_empty()
+            && (self.protection.spares && self.is_spared(at)
+                || self.protection.covers(self.key(at), || self.hash_at(at)))
+    }
+
+    /// Whether [`CacheLru`](crate::EvictionPolicy::CacheLru) would spare an item, whatever the policy is.
+    pub(crate) fn is_spared(&self, at: Ref) -> bool {
+        is_spared_in(&self.overflows, &self.protection, self.arena.chunk(at))
     }
 
     /// What an order needs at once: the arena, the access records, and [`Heap::is_protected`] for a chunk.
     pub(crate) fn for_order(&mut self) -> (&mut Arena, &AccessRecords, impl Fn(&[u8]) -> bool) {
         let (protection, overflows, hasher) = (&self.protection, &self.overflows, &self.hasher);
-        let has_any = !protection.is_empty();
+        let has_rules = protection.has_rules();
         (&mut self.arena, &self.uses, move |chunk: &[u8]| {
-            has_any && {
-                let key = key_in(overflows, chunk, Parts::of(chunk));
-                protection.covers(key, || hasher.hash(key))
-            }
+            protection.spares && is_spared_in(overflows, protection, chunk)
+                || has_rules && {
+                    let key = key_in(overflows, chunk, Parts::of(chunk));
+                    protection.covers(key, || hasher.hash(key))
+                }
         })
     }
 

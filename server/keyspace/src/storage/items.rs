@@ -16,7 +16,7 @@ use crate::collections::Large;
 use crate::eviction::frequency::{self, LfuParameters};
 use crate::eviction::hit_density::DensityPolicy;
 use crate::eviction::recency::{AccessTracking, Recency};
-use crate::{HashSeed, Policies, derived};
+use crate::{EvictionPolicy, HashSeed, Policies, derived};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;
@@ -299,10 +299,14 @@ impl Items {
     /// A change visits every item.
     pub(crate) fn keep(&mut self, policies: &Policies, database: DatabaseNo) {
         let policy = policies.of(database);
-        let before = std::mem::replace(&mut self.heap.protection.rules, policies.protection.clone());
-        if before
-            .is_some_and(|old| !policies.protection.as_ref().is_some_and(|new| new.patterns.is_superset(&old.patterns)))
-        {
+        let (protection, spares) = (&mut self.heap.protection, policy == EvictionPolicy::CacheLru);
+        let has_stopped_sparing = std::mem::replace(&mut protection.spares, spares) && !spares;
+        let before = std::mem::replace(&mut protection.rules, policies.protection.clone());
+        let has_fewer_patterns = before.is_some_and(|old| {
+            !policies.protection.as_ref().is_some_and(|new| new.patterns.is_superset(&old.patterns))
+        });
+        protection.queues.clone_from(&policies.queues);
+        if has_stopped_sparing || has_fewer_patterns {
             self.recency.revisit_all(&self.heap.uses);
         }
         self.ignores_reads = policy.ignores_reads();
@@ -377,6 +381,9 @@ impl Items {
         }
         if old_deadline != deadline {
             self.note(at, deadline);
+        } else if parts.is_collection() && touch.is_none() {
+            // A value that is not spared may have replaced the collection.
+            self.recency.note(&mut self.heap, at);
         }
         if self.heap.derived.is_some() && (shape.is_collection() || parts.is_collection()) {
             derived::note_write(self, at, key);

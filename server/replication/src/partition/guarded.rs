@@ -455,6 +455,11 @@ impl Partition {
         self.enter().map(|state| state.keyspace.unevictable_bytes().max(protected))
     }
 
+    /// See [`Keyspace::spared_bytes`](larder_keyspace::Keyspace::spared_bytes). `None` while the partition is busy.
+    pub fn spared_bytes(&self) -> Option<usize> {
+        self.enter().map(|state| state.keyspace.spared_bytes())
+    }
+
     /// Bytes of the keyspace, as of the last release of the lock.
     pub fn memory_bytes(&self) -> usize {
         self.footprint.data_bytes() + self.footprint.pre_image_bytes()

@@ -49,6 +49,7 @@ pub use guarded::{Partition, PartitionGuard};
 pub use lock_queue::{LockCheck, LockTicket};
 pub use memory::account::{WorkingKind, WorkingMemory};
 pub use memory::budget::MemoryBudget;
+pub use memory::container::threshold_bytes as container_threshold_bytes;
 pub use memory::quota::{Quota, growing_databases};
 pub use merge::MergeOutcome;
 pub use offload::{OffloadedWork, StateSummary};

@@ -2,7 +2,7 @@
 
 use super::Node;
 use larder_config::key_events::Classes;
-use larder_config::{DatabaseLimit, Settings, database_limits, setting};
+use larder_config::{CACHE_LRU, DatabaseLimit, Settings, database_limits, setting};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::services::observers::Observers;
 use larder_keyspace::collections::limits::Limits;
@@ -23,7 +23,7 @@ impl Node {
         let policy = if self.settings.is_given(setting!("maxmemory-policy")) || live.maxmemory() > 0 {
             policy_of(live.policy())
         } else {
-            EvictionPolicy::AllKeysLru
+            policy_of(self.settings.default_policy_under_limit())
         };
         let limits = self.database_limits();
         let quota = |limit: &DatabaseLimit| Quota {
@@ -104,6 +104,7 @@ pub fn compression_mode(settings: &Settings) -> CompressionMode {
 fn policy_of(word: &str) -> EvictionPolicy {
     match word {
         "allkeys-lru" => EvictionPolicy::AllKeysLru,
+        CACHE_LRU => EvictionPolicy::CacheLru,
         "volatile-lru" => EvictionPolicy::VolatileLru,
         "allkeys-lrm" => EvictionPolicy::AllKeysLrm,
         "volatile-lrm" => EvictionPolicy::VolatileLrm,

@@ -8,7 +8,7 @@ use larder_cluster::member::rebalancing::moves;
 use larder_cluster::node::admin::scaling::advise;
 use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_cluster::reconciler::repair_status;
-use larder_cluster::stats::{PeerStats, partition_bytes, recovery_point};
+use larder_cluster::stats::{AllStats, PeerStats, partition_bytes, recovery_point};
 use larder_config::setting;
 use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
 use larder_metadata::PartitionRecord;
@@ -62,6 +62,11 @@ impl Node {
     }
 
     pub fn memory_trouble(&self) -> Option<String> {
+        if self.cluster.budget().is_container_full() {
+            let text = "it is near the memory limit of its container, so writes get OOM: set maxmemory to evict keys, \
+                        delete keys, or give the container more memory";
+            return Some(text.to_owned());
+        }
         self.refusals.are_repeated().then(|| {
             "its clients get OOM: raise maxmemory or the database's quota, delete keys, or let more keys be evicted"
                 .to_owned()
@@ -168,7 +173,7 @@ impl Node {
         let merged = self.cluster.routes().is_single_partition();
         let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
-        let settings = settings_status(&state);
+        let settings = settings_status(&state, &stats);
         let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().sharded_map());
         state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
         let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
@@ -212,12 +217,14 @@ fn awaits_replicas(state: &larder_metadata::MetadataState, no: NodeNo) -> bool {
     state.nodes.get(&no).is_some_and(|node| node.resuming) || state.partitions.iter().any(is_lost)
 }
 
-fn settings_status(state: &larder_metadata::MetadataState) -> SettingsStatus {
+fn settings_status(state: &larder_metadata::MetadataState, stats: &AllStats) -> SettingsStatus {
     let members = state.nodes.values().filter(|node| !node.state.is_gone());
     let warnings = members.map(|node| (node.no.0, state.credentials.files_of(node.no).warnings));
     SettingsStatus {
         values: state.shared_settings.clone(),
         disagreements: state.disagreements(),
+        kept_defaults: state.declarations.kept_defaults.iter().cloned().collect(),
+        spared_percent: larder_cluster::upgrade::spared_percent(state, stats),
         file_warnings: warnings.filter(|(_, warnings)| !warnings.is_empty()).collect(),
         credentials_rollout: state.credentials.rollout(&state.nodes).map(|nodes| nodes.iter().map(|no| no.0).collect()),
     }

@@ -107,7 +107,7 @@ impl ClusterNode {
                     old.version
                 ));
             }
-            self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await
+            self.propose(crate::upgrade::finish(&self.state(), &self.member.all_stats())).await
         })
     }
 

@@ -8,7 +8,7 @@ use larder_base::ids::NodeNo;
 use larder_base::libraries::Libraries;
 use larder_base::search_catalog::CatalogChange;
 use larder_base::users::Users;
-use larder_config::{Settings, Values, setting};
+use larder_config::{CACHE_LRU, Settings, Values, setting};
 use larder_engine::node::{CatalogOutcome, UpdateError};
 use larder_metadata::{
     Applied, Declaration, Edits, FilesUpdate, MetadataCommand, MetadataError, MetadataState, Refused,
@@ -106,7 +106,8 @@ impl ClusterNode {
 
     /// Gives cluster-wide settings new values, as CONFIG SET does.
     pub fn set_cluster_settings(&self, settings: Values) -> BoxFuture<'_, Result<(), UpdateError>> {
-        if settings.get(larder_config::protection::SETTING).is_some_and(|value| !value.is_empty()) {
+        let has_patterns = settings.get(larder_config::protection::SETTING).is_some_and(|value| !value.is_empty());
+        if has_patterns || settings.get("maxmemory-policy").is_some_and(|policy| policy == CACHE_LRU) {
             return Box::pin(crate::node::protection::set(self, settings));
         }
         Box::pin(self.propose_and_propagate(MetadataCommand::SetClusterSettings { settings, only_new: false }))

@@ -4,7 +4,7 @@ use larder_base::topology::Topology;
 use larder_config::protection::{QUEUES, SETTING, describe_mistake, likely_mistakes};
 use larder_engine::node::ClusterStatus;
 use larder_engine::node::plan::size;
-use larder_engine::node::protection::{BLESSED, EvictedQueues, ProtectedKeys, ProtectedSize};
+use larder_engine::node::protection::{BLESSED, EvictedQueues, ProtectedKeys, ProtectedSize, SPARED};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub struct ProtectionStatus {
 impl ProtectionStatus {
     /// Takes the nodes' reports out of `cluster`. Unless it `names_keys`, no pattern is left in either.
     pub(super) fn take(topology: &Topology, cluster: &mut ClusterStatus, names_keys: bool) -> Self {
-        let may_show = |rule: &str| names_keys || rule.starts_with('@') || rule == BLESSED;
+        let may_show = |rule: &str| names_keys || rule.starts_with('@') || [BLESSED, SPARED].contains(&rule);
         let shown = |rule: &str| if may_show(rule) { rule } else { HIDDEN }.to_owned();
         let describe = |(word, intent): (&str, String)| match may_show(&intent) {
             true => describe_mistake(word, &intent),
@@ -90,10 +90,15 @@ impl ProtectionStatus {
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let crowded = self.crowded.iter().map(|(limit, percent)| {
+        let alternative = match self.rules.contains_key(SPARED) {
+            true => ". If the collections without a TTL are a cache, maxmemory-policy allkeys-lru evicts them",
+            false => "",
+        };
+        let crowded = self.crowded.iter().map(move |(limit, percent)| {
             format!(
                 "protected keys take {percent} % of {limit}. Writes get OOM, also those of workers, before that reaches \
-                 100 %: stop the producers while workers can still drain the queues, or raise maxmemory on every node"
+                 100 %: stop the producers while workers can still drain the queues, or raise maxmemory on every node\
+                 {alternative}"
             )
         });
         let EvictedQueues { keys, rule } = &self.evicted_queues;

@@ -2,6 +2,7 @@
 
 use super::status::Status;
 use larder_engine::node::plan::size;
+use larder_engine::node::protection::{SPARED, SPARED_PERCENT_MAX};
 use std::collections::BTreeMap;
 
 impl Status {
@@ -24,7 +25,24 @@ impl Status {
             let nodes = self.by_value(limits.into_iter().map(|(no, limit)| (no, shown(limit))));
             notes.push(format!("maxmemory differs: {nodes}"));
         }
+        notes.extend(self.policy_note());
         notes
+    }
+
+    /// Says what the finish of an upgrade does to the default eviction policy, or has done.
+    fn policy_note(&self) -> Option<String> {
+        if self.settings.kept_defaults.iter().any(|name| name == "maxmemory-policy") {
+            return Some(format!(
+                "the upgrade has kept maxmemory-policy allkeys-lru, which evicts job queues, too: collections without a \
+                 TTL took over half of maxmemory. Confirm that with CONFIG SET, or choose {SPARED}"
+            ));
+        }
+        let percent = self.settings.spared_percent?;
+        let outcome = if percent > SPARED_PERCENT_MAX { "stays allkeys-lru" } else { "becomes cache-lru" };
+        Some(format!(
+            "when the upgrade is finished, maxmemory-policy {outcome}: job queues and collections without a TTL, which \
+             {SPARED} spares, take {percent} % of maxmemory"
+        ))
     }
 
     /// Lists each value with the addresses of its nodes.

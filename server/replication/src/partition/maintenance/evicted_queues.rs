@@ -11,10 +11,15 @@ use std::sync::{Arc, LazyLock};
 
 const MINUTE_NS: u64 = 60_000_000_000;
 
-fn is_in_preset(key: &[u8]) -> bool {
+/// The patterns of `@queues`.
+pub(super) fn queue_keys() -> Option<&'static Arc<ProtectionRules>> {
     static RULES: LazyLock<Option<Arc<ProtectionRules>>> =
         LazyLock::new(|| ProtectionRules::new(protection::parse(QUEUES).ok()?));
-    RULES.as_ref().is_some_and(|rules| rules.rule_of(key).is_some())
+    RULES.as_ref()
+}
+
+fn is_in_preset(key: &[u8]) -> bool {
+    queue_keys().is_some_and(|rules| rules.rule_of(key).is_some())
 }
 
 #[derive(Default)]

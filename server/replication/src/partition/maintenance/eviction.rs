@@ -9,7 +9,9 @@ use crate::partition::memory::wait::VictimSearch;
 use crate::partition::{PartitionState, Role};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_engine::exec::evict::EVICT;
+use larder_engine::exec::evict::{self, EVICT};
+use larder_engine::internal::transaction::program::any_step;
+use larder_keyspace::transactions::LockMode;
 use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, Victim};
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -122,8 +124,8 @@ impl Maintenance {
         result(search).store((self.env.boot_ns)(), Ordering::Relaxed);
     }
 
-    /// The policies that evict, in the order in which they are tried. Databases with an `allkeys` policy go first: they
-    /// are caches.
+    /// The policies that evict, in the order in which they are tried. Databases with a `volatile` policy go last: the
+    /// others are caches.
     pub(super) fn policies_in_turn(&self) -> SmallVec<[EvictionPolicy; 4]> {
         let mut policies: SmallVec<[EvictionPolicy; 4]> = SmallVec::new();
         let own = self.budget.database_quotas.all();
@@ -183,8 +185,9 @@ impl Maintenance {
                 is_held_up = true;
                 return false;
             };
-            // Writes wait for a transaction only if that yields victims: it may itself be waiting behind them.
-            is_held_up |= state.keyspace.transactions().is_exclusive() && state.keyspace.has_victims_once_unlocked(lot);
+            // Writes wait for a transaction only if that frees memory: it may itself be waiting behind them.
+            is_held_up |= state.keyspace.transactions().is_exclusive()
+                && (is_being_flushed(&state) || state.keyspace.has_victims_once_unlocked(lot));
             !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some()
         });
         if has_victims {
@@ -417,13 +420,20 @@ impl Maintenance {
         if keys.is_empty() {
             return Evicted::default();
         }
-        let fence_token = self.budget.eviction_fence.token();
+        let (command, fence_token) = (evict::command_for(policy, state.level), self.budget.eviction_fence.token());
         drop(state);
         let evicted = Evicted { keys: keys.len(), in_flight: bytes };
         self.budget.evicted_ns.store((self.env.boot_ns)(), Ordering::Relaxed);
-        self.propose(index, &EVICT, keys, next, Some(fence_token));
+        self.propose(index, command, keys, next, Some(fence_token));
         evicted
     }
+}
+
+/// Whether a transaction has prepared a flush of the partition.
+fn is_being_flushed(state: &PartitionState) -> bool {
+    let transactions = state.keyspace.transactions();
+    let lock = transactions.holder(LockMode::Exclusive).and_then(|id| transactions.lock_of(id));
+    lock.is_some_and(|lock| any_step(&lock.program, |step, _| matches!(step.spec.name, "flushall" | "flushdb")))
 }
 
 /// Whether this node evicts from a replica with that role.

@@ -25,7 +25,7 @@ use larder_base::per_core::Counter;
 use larder_base::planted::{Bug, planted};
 use larder_engine::client::pause::Pause;
 use larder_engine::exec::encoded_batch;
-use larder_engine::exec::evict::EVICT;
+use larder_engine::exec::evict::is_eviction;
 use larder_engine::internal;
 use larder_engine::spec::CommandSpec;
 use larder_keyspace::compression::CompressionMode;
@@ -206,8 +206,8 @@ impl Maintenance {
             (quota.database, needed(quota.policy, limited || quota.limit_bytes != 0))
         });
         let mut applied_policies = self.applied_policies.lock();
-        let wanted =
-            (Policies { common: needed(policy, limited), own: own.collect(), protection: self.protection() }, lfu);
+        let (protection, queues) = (self.protection(), evicted_queues::queue_keys().cloned());
+        let wanted = (Policies { common: needed(policy, limited), own: own.collect(), protection, queues }, lfu);
         if *applied_policies != wanted {
             applied_policies.clone_from(&wanted);
             self.partitions.configure("policies", move |state| {
@@ -247,6 +247,9 @@ impl Maintenance {
     #[inline]
     fn admit_bytes(&self, bytes: usize) -> Admission {
         LockRecord::assert_none();
+        if !self.budget.fits_container(bytes) {
+            return Admission::Refused;
+        }
         if self.budget.shortfall_bytes() == 0 {
             return Admission::Admitted;
         }
@@ -327,7 +330,7 @@ impl Maintenance {
 
     /// Whether there is free memory without eviction. Takes no partition's lock, so the caller may hold one.
     pub fn has_memory(&self) -> bool {
-        self.budget.shortfall_bytes() == 0
+        self.budget.shortfall_bytes() == 0 && self.budget.fits_container(0)
     }
 
     /// Whether a partition has a REAP or EVICT entry in flight, or is left alone for a while since it refused one.
@@ -381,7 +384,7 @@ impl Maintenance {
                     // from other items.
                     let mut removed = integers(replies.get(reply));
                     let mut count = |counter: &Counter| counter.add(removed.next().unwrap_or(0));
-                    if spec.id == EVICT.id {
+                    if is_eviction(spec) {
                         count(&this.stats.evicted_keys);
                     } else {
                         count(&this.stats.expired_keys);

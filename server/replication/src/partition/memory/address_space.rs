@@ -20,9 +20,10 @@ const REPORT_AGE_MAX_NS: u64 = 10_000_000_000;
 pub struct Headroom(AtomicU32);
 
 impl Headroom {
-    /// Measures it, for a process that calls this periodically.
-    pub fn measure(&self) {
-        self.0.store(value_bytes_max(os::unmapped_bytes_allowed()), Relaxed);
+    /// Measures it, for a process that calls this periodically, and whose container has this much room.
+    pub fn measure(&self, container_room: Option<isize>) {
+        let in_container = container_room.map(|room| room.max(0) as u64 + SPARE_BYTES);
+        self.0.store(value_bytes_max(os::unmapped_bytes_allowed().into_iter().chain(in_container).min()), Relaxed);
     }
 
     #[inline]

@@ -41,6 +41,7 @@ pub struct MemoryBudget {
     pub(super) partitions: Arc<PartitionTable>,
     limit_bytes: AtomicUsize,
     ceiling: Ceiling,
+    pub(super) stored_max: super::container::StoredMax,
     /// Per-database quotas.
     pub(crate) database_quotas: DatabaseQuotas,
     demands: Arc<Demands>,

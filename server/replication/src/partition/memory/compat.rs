@@ -33,6 +33,7 @@ impl FreeMemory {
         let limit = replicas.iter().map(|replica| replica.bytes).sum::<usize>() + free as usize;
         let (data_limit, reserve) = (Some(limit), super::account::reserve_of(limit, false));
         Some(MemoryReport {
+            container_room: None,
             data_limit,
             reserve,
             demand,

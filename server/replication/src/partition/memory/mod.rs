@@ -5,6 +5,7 @@ pub mod address_space;
 pub(crate) mod budget;
 pub(crate) mod ceiling;
 pub(crate) mod compat;
+pub(crate) mod container;
 pub(crate) mod demand;
 mod eviction_fence;
 pub(crate) mod footprint;

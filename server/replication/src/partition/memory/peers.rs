@@ -39,6 +39,8 @@ pub(super) struct Peers {
     all: RwLock<BTreeMap<NodeNo, Arc<Peer>>>,
     /// Whether any has a limit, which saves taking the lock.
     has_limits: AtomicBool,
+    /// The same for the limits of containers.
+    has_containers: AtomicBool,
     /// The boot time and the demand of the last report to each node.
     told: Mutex<BTreeMap<NodeNo, (u64, usize)>>,
 }
@@ -192,6 +194,7 @@ impl MemoryBudget {
         let mut all = self.peers.all.write();
         all.insert(node, Arc::clone(&peer));
         self.peers.has_limits.store(all.values().any(|peer| peer.report.data_limit.is_some()), Relaxed);
+        self.peers.has_containers.store(all.values().any(|peer| peer.report.container_room.is_some()), Relaxed);
         drop(all);
         if self.partitions.iter().any(|partition| partition.footprint.followers.lock().contains(&node)) {
             self.request_eviction_for(peer.room(self, now_ns));
@@ -205,6 +208,21 @@ impl MemoryBudget {
     /// Whether this node has a limit, or has heard of another one's.
     pub fn knows_limits(&self) -> bool {
         self.limit_bytes() != 0 || self.peers.has_limits.load(Relaxed)
+    }
+
+    /// Whether the memory of any node is bounded, by `maxmemory` or by its container.
+    pub(crate) fn knows_bounds(&self) -> bool {
+        self.knows_limits() || self.container_room().is_some() || self.peers.has_containers.load(Relaxed)
+    }
+
+    /// The least room that a follower in `partition` has recently reported of its container.
+    pub(super) fn least_container_room(&self, partition: &Partition, now_ns: u64) -> Option<isize> {
+        if !self.peers.has_containers.load(Relaxed) {
+            return None;
+        }
+        let followers = SmallVec::<[NodeNo; 8]>::from_slice(&partition.footprint.followers.lock());
+        let all = self.peers.all.read();
+        followers.iter().filter_map(|node| all.get(node)?.fresh(now_ns)?.container_room).min()
     }
 
     /// The nodes with a limit that follow this one in any of these partitions.
@@ -286,7 +304,7 @@ impl MemoryBudget {
             }
             told.insert(node, (now_ns, demand));
         }
-        if !self.knows_limits() {
+        if !self.knows_bounds() {
             let waiting = self.partitions.iter().filter(|it| !it.footprint.sibling_wait().is_zero());
             let replicas =
                 waiting.map(|it| ReportedReplica { partition: it.id(), index: NO_ITEMS, bytes: 0, oldest: 0 });
@@ -307,6 +325,7 @@ impl MemoryBudget {
         let beside_data = account.charged() - account.data + unheld.sum::<usize>();
         Some(MemoryReport {
             data_limit: (account.limit != 0).then(|| allowed.saturating_sub(beside_data)),
+            container_room: self.container_room(),
             reserve: account.reserve(),
             demand,
             surplus: self.surplus_bytes(),

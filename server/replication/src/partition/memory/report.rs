@@ -6,12 +6,21 @@ use bytes::{BufMut, BytesMut};
 use larder_base::clock::Tick;
 use larder_base::ids::PartitionId;
 
+/// The first byte of a report.
+const NONE: u8 = 0;
+const PLAIN: u8 = 1;
+/// From [`MEMORY_CEILING`](larder_base::feature_level::FeatureLevel::MEMORY_CEILING) on, below which no node has a
+/// `container_room`.
+const WITH_CONTAINER: u8 = 2;
+
 const REPLICA_BYTES: usize = 2 + 3 * 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MemoryReport {
     /// The most data that the node can hold; `None` without a limit.
     pub data_limit: Option<usize>,
+    /// By how much the data may grow in the node's container. No key is evicted for it.
+    pub container_room: Option<isize>,
     /// As in [`Room`](super::account::Room).
     pub reserve: usize,
     pub demand: usize,
@@ -39,13 +48,15 @@ pub(crate) struct ReportedReplica {
 impl MemoryReport {
     /// Its encoded length.
     pub fn bytes(&self) -> usize {
-        3 + 4 * 8 + 4 + REPLICA_BYTES * self.replicas.len()
+        3 + self.container_room.map_or(0, |_| 8) + 4 * 8 + 4 + REPLICA_BYTES * self.replicas.len()
     }
 
     pub fn write(report: Option<&Self>, out: &mut BytesMut) {
-        let Some(report) = report else { return out.put_u8(0) };
+        let Some(report) = report else { return out.put_u8(NONE) };
         out.reserve(report.bytes());
-        out.put_slice(&[1, report.is_compressing.into(), report.is_exhausted.into()]);
+        let form = if report.container_room.is_some() { WITH_CONTAINER } else { PLAIN };
+        out.put_slice(&[form, report.is_compressing.into(), report.is_exhausted.into()]);
+        report.container_room.into_iter().for_each(|room| out.put_i64_le(room as i64));
         for bytes in [report.data_limit.unwrap_or(usize::MAX), report.reserve, report.demand, report.surplus] {
             out.put_u64_le(bytes as u64);
         }
@@ -57,10 +68,12 @@ impl MemoryReport {
     }
 
     pub fn read(from: &mut Reader) -> Decoded<Option<Self>> {
-        if from.u8()? == 0 {
+        let form = from.u8()?;
+        if form == NONE {
             return Ok(None);
         }
         let (is_compressing, is_exhausted) = (from.u8()? != 0, from.u8()? != 0);
+        let container_room = if form == WITH_CONTAINER { Some(from.u64()? as isize) } else { None };
         let data_limit = Some(from.u64()? as usize).filter(|bytes| *bytes != usize::MAX);
         let (reserve, demand, surplus) = (from.u64()? as usize, from.u64()? as usize, from.u64()? as usize);
         let mut replicas = Vec::new();
@@ -70,6 +83,7 @@ impl MemoryReport {
         }
         Ok(Some(Self {
             data_limit,
+            container_room,
             reserve,
             demand,
             surplus,
@@ -91,6 +105,7 @@ mod tests {
         let (data_limit, is_compressing, is_exhausted) = (Some(1), true, false);
         let full = MemoryReport {
             data_limit,
+            container_room: Some(-9),
             reserve: 2,
             demand: 3,
             surplus: 4,

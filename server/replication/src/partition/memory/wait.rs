@@ -81,6 +81,7 @@ impl MemoryBudget {
     ) -> Verdict {
         let cost = self.cost(bytes, commands);
         let verdict = match self.least_room(partition, now_ns).filter(|(room, _)| !room.fits(cost)) {
+            _ if !self.fits_containers(partition, cost, now_ns) => Verdict::Refused,
             None => Verdict::Goes(cost),
             Some(_) if self.is_beyond_limit(bytes) => Verdict::Refused,
             Some((room, peer)) => {

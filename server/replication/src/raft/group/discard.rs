@@ -33,7 +33,7 @@ pub(in crate::raft) async fn until_dispensable<RT: AsyncRuntime>(group: &Group<R
 
 /// Whether this replica leads a majority that has the items of the entry `index`, and does not include `stale`.
 pub(in crate::raft) fn is_dispensable<RT: AsyncRuntime>(group: &Group<RT>, stale: ReplicaId, index: u64) -> bool {
-    if !group.host.budget.knows_limits() || !group.leads() {
+    if !group.host.budget.knows_bounds() || !group.leads() {
         return false;
     }
     let has_items = |voter: &&ReplicaId| {
@@ -60,7 +60,8 @@ pub(super) fn needs_leader<RT: AsyncRuntime>(group: &Group<RT>, leader: ReplicaI
 
 /// A snapshot will be about as large as the stale items, and at least as large as what has arrived of it.
 fn lacks_room<RT: AsyncRuntime>(group: &Group<RT>, arrived_bytes: usize) -> bool {
-    !group.host.budget.working_memory().fits_snapshot(arrived_bytes.max(group.partition.footprint.data_bytes()))
+    let (budget, bytes) = (&group.host.budget, arrived_bytes.max(group.partition.footprint.data_bytes()));
+    !budget.working_memory().fits_snapshot(bytes) || !budget.fits_container(bytes - arrived_bytes)
 }
 
 /// Discards the items if the arriving snapshot does not fit beside them, and its sender has just allowed that.

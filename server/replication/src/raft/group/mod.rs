@@ -367,7 +367,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         if self.resync.is_waiting() {
             self.inbox.give_up();
         }
-        if self.host.budget.knows_limits() {
+        if self.host.budget.knows_bounds() {
             let followers = if self.leads() { self.others() } else { Vec::new() };
             *self.partition.footprint.followers.lock() = followers.iter().map(|replica| replica.node).collect();
         }
