@@ -71,11 +71,11 @@ fn assert_memcached_flags(port: u16) {
 /// The directory is that of a killed node: a checkpoint, a write-ahead log after it, merged partitions, a function and
 /// a user.
 #[test]
-fn a_data_directory_of_version_0_2_opens_at_level_4() {
+fn a_data_directory_of_version_0_2_opens_at_level_5() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = start_on("0.2.0", directory.path(), &[]);
     for _ in 0..2 {
-        assert_eq!(json(&node, "LARDER STATUS JSON")["level"], 4);
+        assert_eq!(json(&node, "LARDER STATUS JSON")["level"], 5);
         assert_replies(
             &node,
             "GET text => hello world
@@ -113,7 +113,7 @@ fn open_data_directory(version: &str) {
         assert_memcached_flags(port);
         let rule = json(&node, "LARDER AFFINITY LIST JSON")["rules"][0].take();
         assert!(rule["pattern"] == "queue:*" && rule["state"] == "active" && rule["keys"] == 2, "{rule}");
-        assert_eq!(json(&node, "LARDER STATUS JSON")["level"], 4, "version 0.4 may come back");
+        assert_eq!(json(&node, "LARDER STATUS JSON")["level"], 5, "version 0.5 may come back");
         crash_and_restart(&mut node);
     }
     assert_replies(

@@ -114,8 +114,6 @@ impl FeatureLevel {
     pub const SEARCH: Self = Self(4);
     /// What version 0.4 understands.
     pub const FOURTH: Self = Self(4);
-    /// A forwarded read may carry a limit for its replies.
-    pub const REPLY_LIMITS: Self = Self(5);
     /// Nodes probe each other's delay, and may be judged slow or be cordoned.
     pub const AVOIDED_NODES: Self = Self(5);
     /// The metadata group keeps the masters and replicas that cluster clients see.
@@ -149,7 +147,7 @@ impl FeatureLevel {
     /// Searches remove the escapes from the words and tags in PARAMS.
     pub const ESCAPED_PARAMETERS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
-    pub const OLDEST_LIVE: Self = Self::FOURTH;
+    pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(6);
 

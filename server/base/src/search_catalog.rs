@@ -95,7 +95,7 @@ pub enum CatalogChange {
     },
     /// Takes over the catalog of another cluster's checkpoint, unless this one was ever changed.
     Adopt(Catalog),
-    /// Has all replicas index all TEXT fields of an index. Only version 0.4 proposes this.
+    /// Has all replicas index all TEXT fields of an index. It occurs only in logs that version 0.4 wrote.
     IndexWords {
         id: u64,
     },

@@ -44,7 +44,7 @@ impl Endpoint {
 /// The roles of the endpoints. The metadata group keeps them, so that all nodes show the same.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Shards {
-    /// Grows with each change. It is 0 until an upgrade from 0.4 has ended, and the leaders are the masters.
+    /// Grows with each change. It is 0 until the first masters have been chosen.
     pub version: u64,
     /// By partition: the node that is its master and its leader while all is well.
     pub homes: Vec<NodeNo>,
@@ -122,8 +122,8 @@ impl Topology {
         self.shards.masters = masters;
     }
 
-    /// The master as version 0.4 shows it. Without a known leader it is a replica or this node, since clients refuse a
-    /// map with holes.
+    /// The master of a partition for which none is recorded. Without a known leader it is a replica or this node, since
+    /// clients refuse a map with holes.
     fn master_by_leader(&self, partition: usize) -> NodeNo {
         let owners = &self.owners[partition];
         // The slots of a single log are divided among its replicas, whichever of them leads.
@@ -160,8 +160,7 @@ impl Topology {
     pub fn redirect(&self, here: Endpoint, slot: u16, was_redirected: bool, now_ns: u64) -> Option<Endpoint> {
         let master = self.master_of_slot(slot);
         let of_slot = |age_ns| self.recent(age_ns, now_ns).iter().filter_map(move |former| former.of_slot(slot));
-        // A former master of version 0.4 would send the client straight back.
-        let is_sticky = was_redirected && self.shards.version > 0 && !planted(Bug::ServedOvertakesRedirected);
+        let is_sticky = was_redirected && !planted(Bug::ServedOvertakesRedirected);
         if let Some(earlier) = of_slot(PIPELINE_NS).next().filter(|it| is_sticky && ![here, master].contains(it)) {
             return Some(earlier);
         }
@@ -175,11 +174,7 @@ impl Topology {
     /// Whether the keys of a partition count as those of `here`: for DBSIZE, notifications and the like. A replica has
     /// those of its master.
     pub fn answers_for(&self, here: Endpoint, partition: PartitionId) -> bool {
-        match self.shards.version {
-            // Nodes of 0.4 answer for what they lead, also where they show another master.
-            0 => self.owners.get(partition.index()).is_some_and(|owners| owners.leader == Some(here.node)),
-            _ => self.master(partition) == self.shards.master_above(here).unwrap_or(here),
-        }
+        self.master(partition) == self.shards.master_above(here).unwrap_or(here)
     }
 
     /// Whether `here` was the master of a partition, or of its slots, less than `age_ns` before boot time `now_ns`.
@@ -264,8 +259,6 @@ mod tests {
     fn a_pipeline_that_was_redirected_is_not_served_behind_that() {
         assert_eq!(targets(&moved(), true, 499), [None, Some(1), Some(1)]);
         assert_eq!(targets(&moved(), true, 500), [None; 3]);
-        let upgrading = Topology { shards: Shards { version: 0, ..moved().shards }, ..moved() };
-        assert_eq!(targets(&upgrading, true, 0), [None; 3]);
     }
 
     #[test]

@@ -64,8 +64,6 @@ impl Changes {
             self.poll(&args[3], out).await
         } else if is("read") && args.len() % 2 == 1 {
             self.read(&DUMP_ITEMS, READ_BYTES, args.from(3), out).await
-        } else if (is("fetch") || is("slice")) && self.router.node.level() < READ_SLICE.level {
-            Err("ERR values are read in slices once the upgrade is finished")
         } else if is("fetch") && args.len() % 2 == 1 {
             self.read(&FETCH_ITEMS, FETCH_BYTES, args.from(3), out).await
         } else if is("slice") && args.len() == 6 {

@@ -42,8 +42,6 @@ const ANSWERS_KEPT: usize = 32;
 pub struct Limits {
     pub is_authenticated: bool,
     pub item_bytes_max: usize,
-    /// Whether all nodes can tell if a value has been fetched, and take CAS tokens of 32 bits.
-    pub is_upgraded: bool,
 }
 
 /// How a connection goes on after [`Translator::encode`].

@@ -14,14 +14,12 @@ use std::ops::Range;
 /// The longest `O` flag, with its letter.
 const OPAQUE_BYTES_MAX: usize = 32;
 const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
-const NOT_UPGRADED: &str = "CLIENT_ERROR the h flag is not supported until the upgrade of the cluster is finished";
 
 pub(crate) struct Answer {
     /// Where the request begins.
     pub start: usize,
     line: Range<usize>,
     is_quiet: bool,
-    shortens_token: bool,
 }
 
 /// The values of the flags `l` and `h`.
@@ -103,11 +101,9 @@ impl Flags {
 
 impl Decoder<'_> {
     pub(crate) fn meta(&mut self, line: &[u8], end: usize) -> Flow {
-        let (start, shortens_token) = (self.at, self.limits.is_upgraded);
+        let start = self.at;
         match self.meta_command(line, end) {
-            Ok(Ok(is_quiet)) => {
-                self.answer(crate::Answer::Meta(Answer { start, line: self.range_of(line), is_quiet, shortens_token }))
-            }
+            Ok(Ok(is_quiet)) => self.answer(crate::Answer::Meta(Answer { start, line: self.range_of(line), is_quiet })),
             Ok(Err(flow)) => flow,
             Err(error) => {
                 self.at = self.at.max(end);
@@ -131,12 +127,12 @@ impl Decoder<'_> {
         let flags = Flags::parse(words).map_err(explained)?;
         let (key, [mut ttl, mut cas]) = (flags.key(key)?, [Digits::new(), Digits::new()]);
         match name {
-            b"mg" if flags.has(b'h') && !self.limits.is_upgraded => return Err(NOT_UPGRADED),
             b"mg" if !self.meta_get(&key, &flags) => return Ok(Err(Flow::End)),
             b"mg" => {}
-            b"me" => Command::new(&[b"MC.LOOKUP_RO", &key, b"WITHCAS", b"NOVALUE", b"NOTOUCH", b"NOCLAIM"])
-                .flag("WITHFETCHED", self.limits.is_upgraded)
-                .push_to(self.batch),
+            b"me" => {
+                Command::new(&[b"MC.LOOKUP_RO", &key, b"WITHCAS", b"NOVALUE", b"NOTOUCH", b"NOCLAIM", b"WITHFETCHED"])
+                    .push_to(self.batch)
+            }
             b"md" => {
                 self.counted = if flags.has(b'I') { Counted::Invalidate } else { Counted::Delete };
                 Command::new(&[b"MC.DEL", &key])
@@ -175,7 +171,7 @@ impl Decoder<'_> {
             .option("TTL", flags.ttl.map(|seconds| ttl.of(seconds)))
             .flag("OLDTTL", flags.old_ttl)
             .flag("WITHCAS", flags.has(b'c'))
-            .flag("WITHFETCHED", self.limits.is_upgraded && (flags.has(b'h') || flags.has(b'l') && !writes))
+            .flag("WITHFETCHED", flags.has(b'h') || flags.has(b'l') && !writes)
             .flag("NOVALUE", !flags.has(b'v'))
             .flag("NOTOUCH", flags.has(b'u'))
             .push_to(self.batch);
@@ -218,7 +214,7 @@ impl Decoder<'_> {
 impl Answer {
     /// The lower 32 bits of a CAS token. meta-memcache drops a longer one, and then writes unconditionally.
     fn token<'a>(&self, token: &'a [u8], digits: &'a mut Digits) -> &'a [u8] {
-        let number = unsigned(token).filter(|number| self.shortens_token && *number != 0);
+        let number = unsigned(token).filter(|number| *number != 0);
         number.map_or(token, |number| digits.of((number as u32).max(1)))
     }
 

@@ -2,7 +2,7 @@ use crate::{Counts, Limits, Progress, Translator};
 use bytes::BytesMut;
 use larder_protocol::CommandBatch;
 
-const LIMITS: Limits = Limits { is_authenticated: true, item_bytes_max: 10, is_upgraded: true };
+const LIMITS: Limits = Limits { is_authenticated: true, item_bytes_max: 10 };
 
 /// Feeds the input in reads of `step` bytes. Returns the commands, and the output for the replies of `answer`.
 fn run(input: &[u8], step: usize, limits: Limits, answer: impl Fn(&str) -> &'static str) -> (Vec<String>, String) {
@@ -103,19 +103,8 @@ fn a_repeated_lookup_is_one_read() {
 }
 
 #[test]
-fn older_nodes_are_not_asked_whether_a_value_was_fetched() {
-    let (commands, output) =
-        run(b"mg k v h\r\nmg k v l\r\nme k\r\n", 100, Limits { is_upgraded: false, ..LIMITS }, |_| "$-1|");
-    assert_eq!(commands, ["MC.LOOKUP_RO k", "MC.LOOKUP_RO k WITHCAS NOVALUE NOTOUCH NOCLAIM"]);
-    assert!(output.starts_with("CLIENT_ERROR the h flag") && output.ends_with("|EN|EN|"), "{output}");
-}
-
-#[test]
 fn meta_commands_report_tokens_of_32_bits() {
-    for (is_upgraded, token) in [(false, "4294967303"), (true, "7")] {
-        let answer =
-            |command: &str| if command.starts_with("MC.SET") { ":4294967303|" } else { "*3|:0|:4294967303|$1|v|" };
-        let (_, output) = run(b"ms k 1 c\r\nv\r\nmg k c\r\ngets k\r\n", 100, Limits { is_upgraded, ..LIMITS }, answer);
-        assert_eq!(output, format!("HD c{token}|HD c{token}|VALUE k 0 1 4294967303|v|END|"));
-    }
+    let answer = |command: &str| if command.starts_with("MC.SET") { ":4294967303|" } else { "*3|:0|:4294967303|$1|v|" };
+    let (_, output) = run(b"ms k 1 c\r\nv\r\nmg k c\r\ngets k\r\n", 100, LIMITS, answer);
+    assert_eq!(output, "HD c7|HD c7|VALUE k 0 1 4294967303|v|END|");
 }

@@ -7,7 +7,6 @@
 //!                                     ^------------------- rows ----------------------+
 //! ```
 
-pub mod compat;
 pub mod document;
 pub mod index;
 pub mod query;

@@ -3,7 +3,6 @@
 
 use super::node::Node;
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_config::{parse_host_port, setting};
@@ -23,14 +22,14 @@ const LEAVING_NS: u64 = 7_000_000_000;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Keeps the address of the replica port in the metadata, for the life of the node. The host of the cluster port may
-/// change, and 0.4 must not see the address.
+/// change.
 pub(super) async fn advertise_replica_port(node: Arc<Node>) {
     let member = node.cluster.member();
     let port = node.settings.number(setting!("replica-port")) as u16;
     let configured = node.settings.text(setting!("advertise-replica")).and_then(|text| parse_host_port(&text));
     loop {
         let state = member.metadata.state();
-        if let Some(record) = state.nodes.get(&member.me.node).filter(|_| state.level >= FeatureLevel::SHARDS) {
+        if let Some(record) = state.nodes.get(&member.me.node) {
             let address = configured.clone().or((port != 0).then(|| HostPort { port, ..record.cluster.clone() }));
             let is_outdated = address != record.replica;
             let command = MetadataCommand::SetReplicaAddress { node: member.me, address };

@@ -9,7 +9,7 @@ use larder_protocol::{Args, CommandBatch};
 
 pub(super) fn run(input: &[u8]) {
     let Some((&choice, input)) = input.split_first() else { return };
-    let limits = Limits { is_authenticated: choice < 224, item_bytes_max: 64, is_upgraded: choice < 192 };
+    let limits = Limits { is_authenticated: choice < 224, item_bytes_max: 64 };
     assert_eq!(serve(input, 1 + usize::from(choice % 32), limits), serve(input, usize::MAX, limits));
 }
 

@@ -2,7 +2,6 @@
 //! kind, and can be matched against any text. The input has three lines: a query, a document, and optionally the
 //! arguments of FT.CREATE.
 
-use larder_search::compat::Grammar;
 use larder_search::document::Document;
 use larder_search::query::{Filter, Query, QueryOptions};
 use larder_search::schema::Schema;
@@ -30,7 +29,6 @@ pub(super) fn run(input: &[u8]) {
             is_in_order: input.len().is_multiple_of(3),
             slop: input.len().is_multiple_of(5).then_some(1),
             restrictions: &[],
-            grammar: if input.len().is_multiple_of(7) { Grammar::Previous } else { Grammar::Current },
         };
         let Ok(query) = Query::parse(query, &schema, options).map_err(check_error) else { continue };
         query.vectors.iter().for_each(|clause| check_fields(&schema, &[clause.field], "VECTOR"));

@@ -22,28 +22,12 @@ pub struct Durability {
     on_disk: BTreeSet<(PartitionId, u32, ReplicaId)>,
     /// The running replicas that have discarded their items.
     discarded: BTreeSet<discards::Replica>,
-    /// Replicas on disk that a restarted node may give up at level 4, as it would discard their items at later levels.
-    expendable: BTreeSet<discards::Replica>,
     /// Generations that started in a cluster of several nodes, and the items that their only voter had when it was
     /// first seen.
     rebuilt: BTreeMap<(PartitionId, u32), Option<(KeyspaceShape, u64)>>,
 }
 
 impl Durability {
-    /// Notes the replicas that wait on the disk of a node with a memory limit, while their group has a leader.
-    fn note_expendable(&mut self, scene: &Scene<'_>) {
-        if self.state.as_ref().is_none_or(|state| state.level != FeatureLevel::FOURTH) {
-            return;
-        }
-        let waits = |&&(id, generation, replica): &&discards::Replica| {
-            let mut groups = scene.nodes.iter().filter_map(|node| node.member.replicas.group(id));
-            let node = scene.nodes.iter().find(|node| node.member.me.node == replica.node);
-            node.is_some_and(|it| it.member.budget.limit_bytes() > 0 && it.member.replicas.group(id).is_none())
-                && groups.any(|group| group.generation() == generation && group.leads())
-        };
-        self.expendable.extend(self.on_disk.iter().filter(waits));
-    }
-
     fn check_generation(&self, before: &MetadataState, id: PartitionId, is_counted: bool) -> Result<(), String> {
         let record = &before.partitions[id.index()];
         let is_member =
@@ -75,7 +59,6 @@ impl Invariant for Durability {
         match event {
             Event::Ended(replicas) => {
                 for (replica, is_whole) in *replicas {
-                    self.expendable.remove(replica);
                     _ = if *is_whole { self.on_disk.insert(*replica) } else { self.on_disk.remove(replica) };
                 }
             }
@@ -86,10 +69,8 @@ impl Invariant for Durability {
                 match (command, response, before) {
                     (MetadataCommand::RenewReplicas { over, lost, .. }, Ok(_), _) => {
                         // These replicas have stopped while their process keeps running.
-                        let ended = |it @ (id, _, replica): discards::Replica| {
-                            over.contains(&(id.0, replica)) && (!lost.contains(&id.0) || self.expendable.contains(&it))
-                        };
-                        self.on_disk.retain(|replica| !ended(*replica));
+                        let ended = |id: PartitionId, replica| over.contains(&(id.0, replica)) && !lost.contains(&id.0);
+                        self.on_disk.retain(|(id, _, replica)| !ended(*id, *replica));
                     }
                     (
                         MetadataCommand::StartGeneration { partition, generation, sealed, .. },
@@ -115,7 +96,6 @@ impl Invariant for Durability {
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         self.discarded = discards::discarded(scene);
-        self.note_expendable(scene);
         for node in scene.nodes {
             if let Some(id) = node.member.replicas.diverged().get() {
                 return Err(format!("the leader of partition {id} lacks what {:?} has committed", node.member.me));

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the members are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How version 0.4 and later begin [`larder_metadata::Refused::ProgramTooOld`].
+/// The beginning of [`larder_metadata::Refused::ProgramTooOld`].
 const TOO_OLD: &str = "the cluster has finished its upgrade";
 
 /// Whether a running cluster has reached [`FeatureLevel::OLDEST_LIVE`].
@@ -39,21 +39,21 @@ fn is_older(node: &PeerIdentity) -> bool {
 
 fn refusal(at: &HostPort, node: &PeerIdentity) -> String {
     format!(
-        "{at} runs Larder {} below feature level {}. Upgrade all nodes to 0.4 and run `larder upgrade --finish` \
+        "{at} runs Larder {} below feature level {}. Upgrade all nodes to 0.5 and run `larder upgrade --finish` \
          first, or stop all nodes before any starts with this version",
         node.version,
         FeatureLevel::OLDEST_LIVE
     )
 }
 
-/// Asks `node` for the level of its cluster. Version 0.4 has no request for that, so this sends a registration that is
-/// always refused, that of an unknown member with version 0.3, and reads the level from the reason.
+/// Asks `node` for the level of its cluster. Version 0.5 has no request for that, so this sends a registration that is
+/// always refused, that of an unknown member with version 0.4, and reads the level from the reason.
 async fn level_at(peers: &Peers, at: &HostPort, node: &PeerIdentity, cluster: ClusterId, own: &Registration) -> Level {
     if FeatureLevel::of_version(&node.version) < FeatureLevel::OLDEST_LIVE {
         return Level::Below;
     }
     let probe =
-        Registration { cluster: Some(cluster), name: NodeName([0; 20]), version: "0.3.0".into(), ..own.clone() };
+        Registration { cluster: Some(cluster), name: NodeName([0; 20]), version: "0.4.0".into(), ..own.clone() };
     match ask(peers, at, &ControlRequest::Register(probe), ANSWER_TIMEOUT).await {
         Ok((_, ControlReply::Refused(reason))) if reason.starts_with(TOO_OLD) => Level::Reached,
         Ok((_, ControlReply::Refused(_))) => Level::Below,
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn the_level_can_be_read_from_the_refusal_of_an_old_program() {
-        let refusal = Refused::ProgramTooOld { version: "0.3.0".into(), level: FeatureLevel::FOURTH };
+        let refusal = Refused::ProgramTooOld { version: "0.4.0".into(), level: FeatureLevel::FIFTH };
         assert!(refusal.to_string().starts_with(TOO_OLD) && !Refused::NotMember.to_string().starts_with(TOO_OLD));
     }
 }

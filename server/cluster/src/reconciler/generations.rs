@@ -14,7 +14,6 @@ use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
@@ -167,8 +166,7 @@ fn choose_among<N: ReconcilerNode>(
     let statuses: Vec<_> = statuses.iter().map(|(replica, status)| (*replica, usable(status))).collect();
     // The disks may have been asked for the sake of another partition.
     let usable_disks = if needs_disks { disks } else { &DiskSurvey::default() };
-    let may_pass_over = state.level >= FeatureLevel::SOUND_GENERATIONS;
-    let sound = usable_disks.without_quarantined(partition, record, &statuses).filter(|_| may_pass_over);
+    let sound = usable_disks.without_quarantined(partition, record, &statuses);
     let sound_progress = sound.as_ref().and_then(|(disks, _)| disks.progress(partition));
     let (disks, statuses) = sound.as_ref().map_or((disks, &statuses), |(disks, statuses)| (disks, statuses));
     let on_disk = disks.furthest(partition, record);

@@ -3,7 +3,6 @@
 
 use super::{PERIOD, ReconcilerNode, desired, is_here, wanted_targets};
 use crate::placement::shards::{Circumstances, next_shards};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_metadata::{MetadataCommand, MetadataState, NodeRecord, PartitionRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +93,7 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
     loop {
         let state = node.state();
         failures.observe(&*node, &state);
-        if node.leads() && state.level >= FeatureLevel::SHARDS {
+        if node.leads() {
             targets.take_if(|(known, _)| !Arc::ptr_eq(known, &state));
             let (_, are_current) = targets.get_or_insert_with(|| (Arc::clone(&state), has_current_targets(&state)));
             let leader = |index| node.leader_of(PartitionId(index as u16));

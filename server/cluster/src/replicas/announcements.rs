@@ -13,10 +13,9 @@ use std::sync::{Arc, atomic};
 use std::time::Duration;
 
 /// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
-/// has this number, and nodes at the first feature level stop parsing at it.
+/// has this number.
 const ALL_KEYS: u16 = u16::MAX;
-/// Another one, for the last entries: each has, in place of a term, a partition whose leader has no majority. Version
-/// 0.4 stops parsing at it.
+/// Another one, for the last entries: each has, in place of a term, a partition whose leader has no majority.
 const NO_MAJORITY: u16 = u16::MAX - 1;
 /// A partition is down after this time without a sign of its majority, plus the interval of the announcements.
 const SILENT_MAX: Duration = Duration::from_millis(3750);

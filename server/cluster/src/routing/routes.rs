@@ -39,9 +39,7 @@ pub struct Forward {
     pub request_id: Option<RequestId>,
     /// Whether the commands are known to change nothing. It is not sent.
     pub only_reads: bool,
-    /// The limit for the replies to reads, from [`FeatureLevel::REPLY_LIMITS`] on. Those beyond it stay empty.
-    ///
-    /// [`FeatureLevel::REPLY_LIMITS`]: larder_base::feature_level::FeatureLevel::REPLY_LIMITS
+    /// The limit for the replies to reads. Those beyond it stay empty.
     pub reply_bytes_max: Option<NonZeroU32>,
 }
 

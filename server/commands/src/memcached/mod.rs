@@ -25,7 +25,7 @@ pub static COMMANDS: &[&CommandSpec] =
 
 /// From this level on, the lookups take WITHFETCHED, the lower 32 bits of a CAS token stand for it, and a key stays
 /// leased when MC.SET stores a stale value.
-pub const META_LEVEL: FeatureLevel = FeatureLevel(4);
+const META_LEVEL: FeatureLevel = FeatureLevel(4);
 
 const MC: CommandSpec = CommandSpec {
     level: FeatureLevel::MEMCACHED,

@@ -14,7 +14,6 @@ use larder_engine::node::metadata_update::unchanged;
 use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
-use larder_search::compat::Grammar;
 use larder_search::schema::Schema;
 use std::sync::Arc;
 
@@ -107,8 +106,6 @@ fn create(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuff
     let arguments: Vec<&[u8]> = args.iter().skip(2).collect();
     let schema = Schema::parse(&arguments).map_err(failed)?;
     Access::of(&**context.node, context.session, CREATE.name, args).check(name, &schema)?;
-    let grammar = Grammar::of(context.node.level());
-    schema.hints.iter().try_for_each(|hint| grammar.require_current(hint)).map_err(failed)?;
     let arguments = arguments.into_iter().map(<[u8]>::to_vec).collect();
     Ok(reply_after(context, CatalogChange::Create(Definition::new(context.session.database, name, arguments))))
 }

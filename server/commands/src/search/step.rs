@@ -20,7 +20,6 @@ use larder_engine::{CommandError, CommandSpec, Context, Fanout, Handler, Work};
 use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, scan};
-use larder_search::compat::Grammar;
 use larder_search::index::{self, Meter, Reader};
 use larder_search::results::{Advance, Kind, Request};
 use std::sync::Arc;
@@ -100,7 +99,7 @@ impl<'a> Step<'a> {
             id if id == queries::TAGVALS.id => Kind::TagValues,
             _ => Kind::Info,
         };
-        let request = Request::parse(&record, kind, args.from(1), Grammar::of(identity.level)).map_err(failed)?;
+        let request = Request::parse(&record, kind, args.from(1)).map_err(failed)?;
         Ok(Self { request, record, deadline_ns: 0, identity, args })
     }
 
@@ -150,14 +149,12 @@ impl<'a> Step<'a> {
 
     /// Reads the arguments of SEARCHSTEP. `None` if this node does not know the index yet, or the step is outdated.
     pub fn decode(node: &dyn NodePort, args: Args<'a>) -> Result<Option<Self>, CommandError> {
-        let [Some(id), Some(catalog_version), Some(command), Some(left_ns), level, _] = numbers_of(args) else {
+        let [Some(id), Some(catalog_version), Some(command), Some(left_ns), Some(level), _] = numbers_of(args) else {
             return Err(MALFORMED);
         };
         let catalog = node.search_catalog();
         let Some(record) = catalog.by_id(id).cloned() else { return Ok(None) };
-        // Version 0.4 sends no level.
-        let level = level.map_or(FeatureLevel::FOURTH, |level| FeatureLevel(level as u8));
-        let identity = Identity { catalog_version, command: command as u16, level };
+        let identity = Identity { catalog_version, command: command as u16, level: FeatureLevel(level as u8) };
         let step = Self::parse(record, identity, args.from(HEADER_AT + 1))?;
         step.note_fields(node, 0);
         Ok((!step.is_outdated(&catalog)).then(|| step.within(node, left_ns)))

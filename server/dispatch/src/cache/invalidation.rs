@@ -15,7 +15,6 @@ use crate::batch::Failure;
 use crate::fragment_replies::integer;
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};
 use larder_commands::cache::steps::{CLOSE, INVALIDATE, SET_FEED};
@@ -122,12 +121,8 @@ impl CacheSteps {
     }
 
     /// Whether an invalidation of keys goes to all partitions at this attempt.
-    fn is_broadcast(&self, invalidation: &Invalidation, holders: &Holders, attempt: usize) -> bool {
-        let level = || self.router.routes.metadata().map(|it| it.state().level);
-        attempt >= ATTEMPTS_AT_OWNERS
-            && matches!(invalidation.target, Target::Keys(_))
-            && holders.stopped.is_empty()
-            && level() >= Some(FeatureLevel::MIGRATED_INVALIDATIONS)
+    fn is_broadcast(invalidation: &Invalidation, holders: &Holders, attempt: usize) -> bool {
+        attempt >= ATTEMPTS_AT_OWNERS && matches!(invalidation.target, Target::Keys(_)) && holders.stopped.is_empty()
     }
 
     /// The encoded invalidation for each partition that it concerns.
@@ -154,7 +149,7 @@ impl CacheSteps {
         let mut id = 0;
         for attempt in 0..ATTEMPTS_MAX {
             let holders = self.holders();
-            let is_broadcast = self.is_broadcast(invalidation, &holders, attempt);
+            let is_broadcast = Self::is_broadcast(invalidation, &holders, attempt);
             // No partition refuses these for a key that is yet to be restored. Tagged items are never restored.
             if is_broadcast || matches!(invalidation.target, Target::Prefix(_)) {
                 Box::pin(self.placement.until_repaired()).await.map_err(StepFailure::Failed)?;

@@ -9,7 +9,6 @@ use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch, Submission};
 use crate::clock::ClockReading;
 use crate::replies::busy;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
@@ -33,18 +32,10 @@ impl Router {
         let EncodedBatch { bytes, count, client, writes, .. } = &routed.batch;
         self.stats.forwarded_commands.add(u64::from(*count));
         let request = Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count);
-        let reply_bytes_max = routed.batch.reply_bytes_max.filter(|_| self.has_reply_limits());
+        let reply_bytes_max = routed.batch.reply_bytes_max;
         let request = Forward { client: client.without_node(), only_reads: !writes, reply_bytes_max, ..request };
         let trace = self.outcomes.trace(routed);
         Submission::Forwarded(self.routes.send(leader, request.traced(trace.as_ref())), trace)
-    }
-
-    /// Whether all nodes support reply limits. The feature level never falls, so a positive answer is cached.
-    fn has_reply_limits(&self) -> bool {
-        if !self.has_reply_limits.load(Relaxed) && self.node.level() >= FeatureLevel::REPLY_LIMITS {
-            self.has_reply_limits.store(true, Relaxed);
-        }
-        self.has_reply_limits.load(Relaxed)
     }
 
     /// Runs an encoded batch here. The error is the node to forward it to.

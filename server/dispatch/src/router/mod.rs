@@ -46,7 +46,6 @@ pub struct Router {
     pub(crate) liveness: Liveness,
     /// Held for reading by a command on all partitions, and for writing while the mode changes.
     pub mode_lock: tokio::sync::RwLock<()>,
-    has_reply_limits: AtomicBool,
     seed: u64,
     seeds: Counter,
 }
@@ -70,7 +69,6 @@ impl Router {
             outcomes,
             liveness,
             mode_lock: Default::default(),
-            has_reply_limits: false.into(),
             seed,
             seeds: Counter::default(),
         }

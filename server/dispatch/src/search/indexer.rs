@@ -9,7 +9,6 @@ use larder_keyspace::Keyspace;
 use larder_replication::partition::WorkingKind;
 use larder_replication::partition::maintenance::Admission;
 use larder_search::FieldNo;
-use larder_search::compat::Grammar;
 use larder_search::index::{self, Meter, Policy, Sacrifice};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -161,7 +160,7 @@ impl Indexer {
         let mut candidates = node.clients().searches.uses.lock().clone();
         candidates.retain(|(id, field), it| it.queries >= REGULAR_QUERIES && !catalog.indexes_words(*id, *field));
         let mut regular = BTreeSet::new();
-        for (id, field) in candidates.into_keys().filter(|_| Grammar::of(node.level()).is_current()) {
+        for (id, field) in candidates.into_keys() {
             let Some(record) = catalog.by_id(id) else { continue };
             let sizes = self.each_replica(|keyspace| index::words_bytes(keyspace, record, field)).await;
             let sum = sizes.into_iter().try_fold((0, 0), |sum, it| it?.map(|more| (sum.0 + more.0, sum.1 + more.1)));

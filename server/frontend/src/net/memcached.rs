@@ -9,7 +9,6 @@ use super::waiting_batch::WaitingBatch;
 use crate::executor::ClientExecutor;
 use bytes::Buf;
 use larder_base::clock;
-use larder_commands::memcached::META_LEVEL;
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_memcached::{Counters, Counts, Limits, Progress, Translator};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer};
@@ -30,8 +29,6 @@ pub(super) struct FlushTimer(Mutex<Option<AbortHandle>>);
 pub(super) struct Memcached {
     pub translator: Translator,
     pub flush_timer: Arc<FlushTimer>,
-    /// Whether the cluster has reached [`META_LEVEL`]. A level never falls, so it is looked up only until then.
-    pub is_upgraded: bool,
 }
 
 struct NodeCounters<'a>(&'a Stats);
@@ -94,12 +91,8 @@ impl Connection {
     pub(super) async fn handle_memcached(&mut self, memcached: &mut Memcached, stream: &mut Socket) -> Result<(), End> {
         while let Some(mut buffers) = self.connection_io.buffers.take() {
             let is_authenticated = self.executor.session().authenticated;
-            memcached.is_upgraded = memcached.is_upgraded || self.node.level() >= META_LEVEL;
-            let limits = Limits {
-                is_authenticated,
-                item_bytes_max: self.node.settings().live().item_bytes_max() as usize,
-                is_upgraded: memcached.is_upgraded,
-            };
+            let limits =
+                Limits { is_authenticated, item_bytes_max: self.node.settings().live().item_bytes_max() as usize };
             self.connection_io.authenticated = is_authenticated;
             let decoded = memcached.translator.decode(&buffers.input, limits, &mut buffers.batch);
             self.connection_io.read_size.note_batch(decoded);

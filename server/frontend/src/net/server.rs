@@ -81,11 +81,7 @@ impl ServerState {
         let executor = if is_memcached { executor } else { executor.streamed() };
         let mut connection = Connection::new(Arc::clone(node), executor, tls_detection);
         connection.memcached = is_memcached.then(|| {
-            Box::new(Memcached {
-                translator: Default::default(),
-                flush_timer: Arc::clone(&self.flush_timer),
-                is_upgraded: false,
-            })
+            Box::new(Memcached { translator: Default::default(), flush_timer: Arc::clone(&self.flush_timer) })
         });
         spawn_on_core(connection, stream, self.cores.core_balancer().place());
         Ok(client)

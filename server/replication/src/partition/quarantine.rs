@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
 const QUARANTINED: LeaderId = LeaderId { term: 0, node_id: 1 };
-/// What a verdict [expects](Mutations::expects). No entry has this id, so a node of version 0.3 ignores a verdict.
+/// What a verdict [expects](Mutations::expects). No entry has this id.
 const VERDICT: LogId = LogId { leader_id: QUARANTINED, index: 0 };
 
 impl SpeculativeEntry {

@@ -34,6 +34,10 @@ impl Reader {
         if self.0.remaining() < bytes { Err(Malformed) } else { Ok(()) }
     }
 
+    pub fn skip(&mut self, bytes: usize) -> Decoded<()> {
+        (bytes <= self.0.len()).then(|| self.0.advance(bytes)).ok_or(Malformed)
+    }
+
     #[inline]
     pub fn u8(&mut self) -> Decoded<u8> {
         self.need(1)?;

@@ -30,8 +30,8 @@ mod watch;
 pub use avoided::AvoidedNodes;
 pub use group::recency::send_accesses;
 pub use group::{
-    FollowerReads, Group, GroupHost, MembershipError, RejoinQuery, ReplicaProgress, ReplicaStatus, Start, Timing,
-    read_address, refusal,
+    FollowerReads, Group, GroupHost, MembershipError, ReplicaProgress, ReplicaStatus, Start, Timing, read_address,
+    refusal,
 };
 pub use log::entry_bytes;
 pub use network::{GroupCall, GroupRpc, Lane, PeerUnreachable};

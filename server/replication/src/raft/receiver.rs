@@ -154,6 +154,7 @@ impl Receiver {
         let transfer = reader.u64()?;
         let number = reader.u32()?;
         let part = reader.bytes()?;
+        let may_discard = reader.u8()? != 0;
         let Some(incoming) = &mut self.incoming else { return Ok(false) };
         if (incoming.transfer, incoming.from) != (transfer, from) {
             return Ok(false);
@@ -163,8 +164,6 @@ impl Receiver {
             return Ok(false);
         }
         incoming.next += 1;
-        // Version 0.4 does not send this.
-        let may_discard = reader.u8().is_ok_and(|flag| flag != 0);
         let until_ns = if may_discard { incoming.last_part_ns + PERMISSION_NS } else { 0 };
         (incoming.permission_ns, incoming.last_part_ns) = (incoming.permission_ns.and(Some(until_ns)), now_ns);
         let loaded = incoming.keyspace.load(&part, tick);

@@ -1,7 +1,6 @@
 //! The tokens of a query, with its parameters substituted. A parameter is always a value, never syntax.
 
 use super::{QUERY_BYTES_MAX, QueryOptions};
-use crate::compat::Grammar;
 use crate::text::{self, excerpt};
 use crate::{Error, Result};
 use std::borrow::Cow;
@@ -15,7 +14,6 @@ pub(super) struct Input<'a> {
     pub rest: &'a [u8],
     length: usize,
     dialect: u8,
-    grammar: Grammar,
     parameters: BTreeMap<&'a [u8], &'a [u8]>,
     /// How many more bytes may be substituted, so that repeating a large parameter cannot multiply the work.
     budget: usize,
@@ -33,14 +31,7 @@ impl<'a> Input<'a> {
             }
             budget += 2 * value.len();
         }
-        Ok(Self {
-            rest: query,
-            length: query.len(),
-            dialect: options.dialect,
-            grammar: options.grammar,
-            parameters,
-            budget,
-        })
+        Ok(Self { rest: query, length: query.len(), dialect: options.dialect, parameters, budget })
     }
 
     pub fn offset(&self) -> usize {
@@ -64,7 +55,7 @@ impl<'a> Input<'a> {
 
     /// In dialect 1, single quotes are mere punctuation.
     fn is_separator(&self, byte: u8) -> bool {
-        !OPERATORS.contains(&byte) || byte == b'\'' && self.dialect < 2 && self.grammar.is_current()
+        !OPERATORS.contains(&byte) || byte == b'\'' && self.dialect < 2
     }
 
     pub fn skip_separators(&mut self) {
@@ -75,12 +66,8 @@ impl<'a> Input<'a> {
 
     /// Skips the punctuation that directly follows a word, as in `a.b` and `it's`. True if another word follows.
     pub fn skip_joint(&mut self) -> bool {
-        let joints: &[u8] = if self.grammar.is_current() { b"'" } else { b"-'" };
-        let is_joint = |byte: &u8| joints.contains(byte) || !OPERATORS.contains(byte) && !byte.is_ascii_whitespace();
+        let is_joint = |byte: &u8| *byte == b'\'' || !OPERATORS.contains(byte) && !byte.is_ascii_whitespace();
         while self.rest.first().is_some_and(is_joint) && !self.is_at_word() {
-            if self.rest[0] == b'-' && !text::starts_with_word(&self.rest[1..]) {
-                break;
-            }
             self.take(1);
         }
         self.is_at_word()
@@ -151,10 +138,7 @@ impl<'a> Input<'a> {
     /// Whether `w'` comes next. In dialect 1, it may also be the last word before a closing quote.
     pub fn is_at_wildcard(&self) -> bool {
         self.rest.strip_prefix(b"w'").is_some_and(|rest| {
-            self.dialect >= 2
-                || !self.grammar.is_current()
-                || text::starts_with_word(rest)
-                || matches!(rest, [b'*' | b'?' | b'$', ..])
+            self.dialect >= 2 || text::starts_with_word(rest) || matches!(rest, [b'*' | b'?' | b'$', ..])
         })
     }
 
@@ -163,7 +147,6 @@ impl<'a> Input<'a> {
         if !self.is_at_wildcard() {
             return Ok(None);
         }
-        self.grammar.require_current("w'...'")?;
         if self.dialect < 2 {
             return Err(self.error("wildcard patterns need DIALECT 2"));
         }

@@ -12,7 +12,6 @@ mod tests;
 pub use restrictions::Restriction;
 
 use crate::FieldNo;
-use crate::compat::Grammar;
 use crate::vector::Probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -37,7 +36,6 @@ pub struct QueryOptions<'a> {
     pub is_in_order: bool,
     pub slop: Option<u32>,
     pub restrictions: &'a [Restriction<'a>],
-    pub grammar: Grammar,
 }
 
 pub struct Query {

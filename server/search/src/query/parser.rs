@@ -212,7 +212,7 @@ impl Parser<'_> {
         // Keep a lone stop word: LangGraph deletes what `@prefix:a @key:{k}` finds, and without `a` that is `k` in
         // every namespace.
         let written = start[..start.len() - self.input.rest.len()].trim_ascii_end();
-        let written = written.strip_suffix(b"'").filter(|_| self.options.grammar.is_current()).unwrap_or(written);
+        let written = written.strip_suffix(b"'").unwrap_or(written);
         if operands.is_empty() && text::word_length(written) == written.len() && !self.input.is_at_word() {
             operands.push(Filter::Word { fields: fields.clone(), pattern: Pattern::Exact(text::fold(written).into()) });
         }

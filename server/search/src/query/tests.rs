@@ -13,7 +13,6 @@ const DIALECT_2: QueryOptions<'_> = QueryOptions {
     is_in_order: false,
     slop: None,
     restrictions: &[],
-    grammar: Grammar::Current,
 };
 const DIALECT_1: QueryOptions<'_> = QueryOptions { dialect: 1, ..DIALECT_2 };
 
@@ -131,13 +130,6 @@ fn dialects_differ_in_precedence() {
         check(DIALECT_2, &[(query, second)]);
     }
     assert!(parse("*=>[KNN 1 @v $vector]", DIALECT_1).err().unwrap().0.contains("DIALECT 2"));
-}
-
-#[test]
-fn during_an_upgrade_queries_mean_what_they_did_in_version_0_4() {
-    let options = QueryOptions { grammar: Grammar::Previous, ..DIALECT_1 };
-    check(options, &[("@p:'red fox' e-mail", "and(p:[<red> <fox>]0 e mail)")]);
-    assert!(parse("w'a*'", QueryOptions { dialect: 2, ..options }).err().unwrap().0.contains("version 0.5"));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use super::row::{ColumnNo, Row, Value, parse_number};
 use super::shown;
-use crate::compat::Grammar;
 use crate::{Error, Result};
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -16,7 +15,7 @@ pub(super) enum Expression {
     Exists(Box<Self>),
     Function(fn(f64) -> f64, Box<Self>),
     /// Evaluated from the left. It is flat because a semantic router joins a term for each of its routes.
-    Chain(Box<Self>, Vec<(Operator, Self)>, Grammar),
+    Chain(Box<Self>, Vec<(Operator, Self)>),
 }
 
 #[derive(Clone, Copy)]
@@ -54,8 +53,8 @@ const OPERATORS: [(&str, u8, Operator); 14] = [
 type Resolver<'a> = &'a mut dyn FnMut(&[u8]) -> Result<ColumnNo>;
 
 impl Expression {
-    pub fn parse(text: &[u8], grammar: Grammar, resolve: Resolver<'_>) -> Result<Self> {
-        let mut parser = Parser { rest: text, grammar, resolve };
+    pub fn parse(text: &[u8], resolve: Resolver<'_>) -> Result<Self> {
+        let mut parser = Parser { rest: text, resolve };
         let expression = parser.chain(0, 0)?;
         if parser.rest.is_empty() { Ok(expression) } else { Err(parser.expected("an operator")) }
     }
@@ -69,60 +68,53 @@ impl Expression {
             Self::Function(function, operand) => {
                 Cow::Owned(operand.evaluate(row)?.number().map(function).map_or(Value::Null, Value::of_number))
             }
-            Self::Chain(first, rest, grammar) => {
-                rest.iter().try_fold(first.evaluate(row)?, |left, (operator, right)| {
-                    operator.apply(&left, right, row, *grammar).map(Cow::Owned)
-                })?
-            }
+            Self::Chain(first, rest) => rest.iter().try_fold(first.evaluate(row)?, |left, (operator, right)| {
+                operator.apply(&left, right, row).map(Cow::Owned)
+            })?,
         })
     }
 }
 
 impl Operator {
-    fn apply(self, left: &Value, right: &Expression, row: &Row, grammar: Grammar) -> Result<Value> {
+    fn apply(self, left: &Value, right: &Expression, row: &Row) -> Result<Value> {
         let right = || right.evaluate(row);
         let compute = |function: &dyn Fn(f64, f64) -> f64| -> Result<Value> {
-            let operands = operand(left, grammar)?.zip(operand(&*right()?, grammar)?);
+            let operands = operand(left)?.zip(operand(&*right()?)?);
             Ok(operands.map_or(Value::Null, |(left, right)| Value::of_number(function(left, right))))
         };
         Ok(match self {
             Self::Or => Value::of_truth(left.is_true() || right()?.is_true()),
             Self::And => Value::of_truth(left.is_true() && right()?.is_true()),
             // Non-numeric text is unequal to every number, rather than an error.
-            Self::Equals(wanted) => {
-                Value::of_truth((compare(left, &*right()?, grammar) == Ok(Some(Ordering::Equal))) == wanted)
-            }
-            Self::Compare(accepts) => Value::of_truth(compare(left, &*right()?, grammar)?.is_some_and(accepts)),
+            Self::Equals(wanted) => Value::of_truth((compare(left, &*right()?) == Ok(Some(Ordering::Equal))) == wanted),
+            Self::Compare(accepts) => Value::of_truth(compare(left, &*right()?)?.is_some_and(accepts)),
             Self::Arithmetic(function) => compute(&function)?,
-            Self::Divide => {
-                compute(&|left, right| if right == 0.0 && grammar.is_current() { f64::NAN } else { left / right })?
-            }
+            Self::Divide => compute(&|left, right| if right == 0.0 { f64::NAN } else { left / right })?,
         })
     }
 }
 
 /// Converts an operand to a number; `None` if the value is missing.
-fn operand(value: &Value, grammar: Grammar) -> Result<Option<f64>> {
+fn operand(value: &Value) -> Result<Option<f64>> {
     match value.number() {
         None if matches!(value, Value::List(_)) => Err(Error("ERR Could not convert a list to a number".into())),
-        None if value.exists() && grammar.is_current() => {
+        None if value.exists() => {
             Err(Error(format!("ERR Could not convert the value '{}' to a number", shown(value.text()))))
         }
         number => Ok(number),
     }
 }
 
-fn compare(left: &Value, right: &Value, grammar: Grammar) -> Result<Option<Ordering>> {
+fn compare(left: &Value, right: &Value) -> Result<Option<Ordering>> {
     Ok(match (left, right) {
         (Value::Text(left), Value::Text(right)) => Some(left.cmp(right)),
         _ if !left.exists() || !right.exists() => (left.exists() == right.exists()).then_some(Ordering::Equal),
-        _ => operand(left, grammar)?.zip(operand(right, grammar)?).and_then(|(left, right)| left.partial_cmp(&right)),
+        _ => operand(left)?.zip(operand(right)?).and_then(|(left, right)| left.partial_cmp(&right)),
     })
 }
 
 struct Parser<'a, 'b> {
     rest: &'a [u8],
-    grammar: Grammar,
     resolve: Resolver<'b>,
 }
 
@@ -145,7 +137,7 @@ impl<'a> Parser<'a, '_> {
         while let Some(&(_, precedence, operator)) = OPERATORS.iter().find(|it| it.1 >= lowest && self.skip(it.0)) {
             rest.push((operator, self.chain(POWER.min(precedence + 1), depth + 1)?));
         }
-        Ok(if rest.is_empty() { first } else { Expression::Chain(Box::new(first), rest, self.grammar) })
+        Ok(if rest.is_empty() { first } else { Expression::Chain(Box::new(first), rest) })
     }
 
     fn operand(&mut self, depth: usize) -> Result<Expression> {

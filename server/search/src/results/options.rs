@@ -3,7 +3,6 @@
 use super::groups::Reduction;
 use super::row::parse_number;
 use super::{Kind, shown};
-use crate::compat::Grammar;
 use crate::query::Restriction;
 use crate::{Error, Result};
 use larder_protocol::Args;
@@ -19,7 +18,6 @@ const IDLE_MAX: Duration = Duration::from_secs(300);
 #[derive(Default)]
 pub(super) struct Options<'a> {
     pub query: &'a [u8],
-    pub grammar: Grammar,
     pub restrictions: Vec<Restriction<'a>>,
     pub dialect: u8,
     pub parameters: Vec<(&'a [u8], &'a [u8])>,
@@ -89,10 +87,9 @@ pub(super) struct CursorOptions {
 }
 
 impl<'a> Options<'a> {
-    pub fn parse(kind: Kind, args: Args<'a>, grammar: Grammar) -> Result<Self> {
+    pub fn parse(kind: Kind, args: Args<'a>) -> Result<Self> {
         let mut words = Words { rest: args, option: b"the query" };
-        let mut options =
-            Self { query: words.word()?, grammar, dialect: 1, timeout: Some(TIMEOUT_DEFAULT), ..Self::default() };
+        let mut options = Self { query: words.word()?, dialect: 1, timeout: Some(TIMEOUT_DEFAULT), ..Self::default() };
         while !words.rest.is_empty() {
             words.option = words.word()?;
             options.parse_option(kind, &mut words)?;
@@ -122,10 +119,9 @@ impl<'a> Options<'a> {
                 return Err(Error(format!("ERR LANGUAGE {} is not supported: use english", shown(words.word()?))));
             }
             // Counts are always exact.
-            (_, b"WITHCOUNT") => {}
-            (_, b"WITHOUTCOUNT") => self.grammar.require_current("WITHOUTCOUNT")?,
-            (Search, b"FILTER") => self.restrict(Restriction::Numeric(words.words()?), "FILTER")?,
-            (Search, b"GEOFILTER") => self.restrict(Restriction::Geo(words.words()?), "GEOFILTER")?,
+            (_, b"WITHCOUNT" | b"WITHOUTCOUNT") => {}
+            (Search, b"FILTER") => self.restrictions.push(Restriction::Numeric(words.words()?)),
+            (Search, b"GEOFILTER") => self.restrictions.push(Restriction::Geo(words.words()?)),
             (Search, b"WITHSCORES") | (Aggregate, b"ADDSCORES") => self.shows_scores = true,
             (Search, b"NOCONTENT") => self.omits_content = true,
             (Search, b"RETURN") => self.returned.get_or_insert_default().extend(words.loads(Words::word)?),
@@ -139,7 +135,7 @@ impl<'a> Options<'a> {
                 self.pipeline.push(Clause::Apply { expression, name: words.alias()?.unwrap_or(expression) });
             }
             (Aggregate, b"FILTER") => self.pipeline.push(Clause::Filter(words.word()?)),
-            (Aggregate, b"GROUPBY") => self.pipeline.push(words.group(self.grammar)?),
+            (Aggregate, b"GROUPBY") => self.pipeline.push(words.group()?),
             (Aggregate, b"SORTBY") => self.parse_sort(words)?,
             (Aggregate, b"LIMIT") => match words.window()? {
                 Window { offset: 1.., count: 0 } => return Err(words.expected("an offset of 0 if the count is 0")),
@@ -158,15 +154,10 @@ impl<'a> Options<'a> {
         Ok(())
     }
 
-    fn restrict(&mut self, restriction: Restriction<'a>, option: &str) -> Result<()> {
-        self.restrictions.push(restriction);
-        self.grammar.require_current(option)
-    }
-
     /// Removes the limit of the last step. A SORTBY and the limits next to it are one step, which sorts first, and
     /// whose last limit counts.
     fn take_limit(&mut self) -> Option<Window> {
-        let at = self.last_step().filter(|_| self.grammar.is_current())?;
+        let at = self.last_step()?;
         let Clause::Limit(window) = self.pipeline[at] else { return None };
         self.pipeline.remove(at);
         Some(window)
@@ -298,7 +289,7 @@ impl<'a> Words<'a> {
         Ok(window)
     }
 
-    fn group(&mut self, grammar: Grammar) -> Result<Clause<'a>> {
+    fn group(&mut self) -> Result<Clause<'a>> {
         let (properties, mut reducers) = (self.list()?.all(Self::property)?, Vec::new());
         while self.skip("REDUCE") {
             self.option = self.word()?;
@@ -308,7 +299,7 @@ impl<'a> Words<'a> {
                 b"AVG" => Reduction::Average,
                 b"MIN" => Reduction::Minimum,
                 b"MAX" => Reduction::Maximum,
-                b"TOLIST" => grammar.require_current("TOLIST").map(|()| Reduction::Distinct)?,
+                b"TOLIST" => Reduction::Distinct,
                 _ => return Err(Error(format!("ERR the reducer '{}' is not supported", shown(self.option)))),
             };
             let property = match (reduction, &self.list()?.all(Self::property)?[..]) {

@@ -6,7 +6,6 @@ use super::options::{Clause, Load, Options, Order, Reduce, Window};
 use super::row::{Budget, ColumnNo, Row, SortKey, Value};
 use super::source::{Purpose, Source};
 use super::{Kind, shown};
-use crate::compat::Grammar;
 use crate::query::Query;
 use crate::schema::{Field, FieldKind, KeyType, Schema, Selector};
 use crate::vector::Goal;
@@ -91,7 +90,6 @@ impl Plan {
     pub fn new(kind: Kind, schema: &Schema, query: &Query, options: &Options<'_>) -> Result<Self> {
         let mut planner = Planner {
             schema,
-            grammar: options.grammar,
             plan: Self::default(),
             properties: Vec::new(),
             group_columns: 0,
@@ -116,7 +114,7 @@ impl Plan {
         } else {
             planner.aggregate(options)?;
         }
-        Ok(planner.finish(options.cursor.is_some() && options.grammar.is_current()))
+        Ok(planner.finish(options.cursor.is_some()))
     }
 
     /// For FT.TAGVALS: one group, which lists the tags of all documents.
@@ -164,7 +162,6 @@ enum Binding {
 
 struct Planner<'a> {
     schema: &'a Schema,
-    grammar: Grammar,
     plan: Plan,
     /// The properties that the reply would have at this point of the pipeline, in order.
     properties: Vec<(Vec<u8>, Binding)>,
@@ -190,7 +187,7 @@ impl Planner<'_> {
             if query.has_words() {
                 order.push(SortKey { column: self.column(Source::Score), is_descending: true });
             }
-            let range = (!query.vectors.is_empty() && options.grammar.is_current()).then_some(0);
+            let range = (!query.vectors.is_empty()).then_some(0);
             if let Some(clause) = query.nearest.or(range) {
                 order.push(SortKey { column: self.column(Source::Distance(clause)), is_descending: false });
             }
@@ -342,7 +339,7 @@ impl Planner<'_> {
     fn expression(&mut self, text: &[u8]) -> Result<Expression> {
         self.count_text(text)?;
         self.add_cost(3 * text.len());
-        Expression::parse(text, self.grammar, &mut |name| self.resolve(name, Purpose::Operand))
+        Expression::parse(text, &mut |name| self.resolve(name, Purpose::Operand))
     }
 
     fn count_text(&mut self, text: &[u8]) -> Result<()> {

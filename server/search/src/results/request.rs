@@ -4,7 +4,6 @@ use super::options::{CursorOptions, Options, TIMEOUT_DEFAULT};
 use super::plan::Plan;
 use super::shown;
 use super::source::Source;
-use crate::compat::Grammar;
 use crate::query::{Filter, Query, QueryOptions};
 use crate::schema::Schema;
 use crate::{Error, Result};
@@ -36,7 +35,6 @@ pub struct Request {
     pub(super) omits_content: bool,
     pub(super) cursor: Option<CursorOptions>,
     pub(super) needs_statistics: bool,
-    grammar: Grammar,
     query: Option<Query>,
     timeout: Option<Duration>,
 }
@@ -53,17 +51,14 @@ thread_local! {
 
 impl Request {
     /// `args` are those after the name of the index.
-    pub fn parse(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>, grammar: Grammar) -> Result<Arc<Self>> {
+    pub fn parse(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>) -> Result<Arc<Self>> {
         RECENT.with_borrow_mut(|recent| {
             for Recent { arguments, request } in recent.iter() {
-                if Arc::ptr_eq(&request.record, record)
-                    && (request.kind, request.grammar) == (kind, grammar)
-                    && args.iter().eq(arguments)
-                {
+                if Arc::ptr_eq(&request.record, record) && request.kind == kind && args.iter().eq(arguments) {
                     return Ok(request.clone());
                 }
             }
-            let request = Arc::new(Self::new(record, kind, args, grammar)?);
+            let request = Arc::new(Self::new(record, kind, args)?);
             if args.iter().map(|argument| size_of::<Vec<u8>>() + argument.len()).sum::<usize>() <= RECENT_BYTES_MAX {
                 let arguments = args.iter().map(<[u8]>::to_vec).collect();
                 recent.truncate(RECENT_MAX - 1);
@@ -73,7 +68,7 @@ impl Request {
         })
     }
 
-    fn new(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>, grammar: Grammar) -> Result<Self> {
+    fn new(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>) -> Result<Self> {
         let (schema, defaults) =
             (Schema::of(record)?, Options { timeout: Some(TIMEOUT_DEFAULT), ..Options::default() });
         let (options, plan, query) = match (kind, args.get(0)) {
@@ -86,9 +81,9 @@ impl Request {
                 (defaults, plan, Some(Query::new(Filter::All, Vec::new(), None)))
             }
             (Kind::Search | Kind::Aggregate, _) => {
-                let options = Options::parse(kind, args, grammar)?;
+                let options = Options::parse(kind, args)?;
                 let Options { dialect, ref parameters, is_verbatim, is_in_order, slop, ref restrictions, .. } = options;
-                let how = QueryOptions { dialect, parameters, is_verbatim, is_in_order, slop, restrictions, grammar };
+                let how = QueryOptions { dialect, parameters, is_verbatim, is_in_order, slop, restrictions };
                 let query = Query::parse(options.query, &schema, how)?;
                 let plan = Plan::new(kind, &schema, &query, &options)?;
                 (options, plan, Some(query))
@@ -103,18 +98,7 @@ impl Request {
             }
         }
         let Options { omits_content, cursor, timeout, .. } = options;
-        Ok(Self {
-            record: record.clone(),
-            schema,
-            kind,
-            plan,
-            omits_content,
-            cursor,
-            needs_statistics,
-            grammar,
-            query,
-            timeout,
-        })
+        Ok(Self { record: record.clone(), schema, kind, plan, omits_content, cursor, needs_statistics, query, timeout })
     }
 
     /// `None` for FT.INFO.

@@ -1,6 +1,5 @@
 use super::*;
 use crate::Result;
-use crate::compat::Grammar;
 use crate::index::{Meter, Progress, Reader};
 use crate::schema::CursorCounts;
 use larder_base::ids::DatabaseNo;
@@ -26,7 +25,6 @@ struct Cluster {
     version: ProtocolVersion,
     bytes_max: usize,
     is_overdue: bool,
-    grammar: Grammar,
     memory: Arc<SearchMemory>,
     /// Runs between the slices in which rows are read.
     meanwhile: fn(&mut Keyspace),
@@ -57,7 +55,6 @@ impl Cluster {
             version: ProtocolVersion::Resp2,
             bytes_max: 1 << 24,
             is_overdue: false,
-            grammar: Grammar::Current,
             memory: Arc::default(),
             meanwhile: |_| {},
             answers: Vec::new(),
@@ -72,7 +69,7 @@ impl Cluster {
             ranges.push((buffer.len() as u32, (buffer.len() + word.len()) as u32));
             buffer += &word.replace('#', " ");
         }
-        Request::parse(&self.record, kind, Args::new(buffer.as_bytes(), &ranges), self.grammar)
+        Request::parse(&self.record, kind, Args::new(buffer.as_bytes(), &ranges))
     }
 
     fn answer(&mut self, partition: usize, request: &Arc<Request>, header: &[u8]) -> Result<Vec<u8>> {
@@ -354,22 +351,6 @@ fn tags_are_listed_and_places_filtered() {
     let replies = ["g", "p", "q"]
         .map(|field| Cluster::new(schema, hashes, 2).run(Kind::TagValues, field).unwrap_or_else(|it| it.0));
     assert_eq!(replies, ["[x y z]", "Not a tag field", "No such field"]);
-}
-
-#[test]
-fn during_an_upgrade_plans_are_those_of_version_0_4() {
-    let mut cluster = Cluster { grammar: Grammar::Previous, ..Cluster::new(SCHEMA, HASHES, 2) };
-    assert_eq!(cluster.run(Kind::Aggregate, "* LIMIT 0 2 SORTBY 1 @n").unwrap(), "[5 [n 9] [n 10]]");
-    assert_eq!(
-        cluster.run(Kind::Aggregate, "* LIMIT 0 1 APPLY 1/0 AS i APPLY 'a'*2 AS t").unwrap(),
-        "[5 [i inf t nil]]"
-    );
-    let range = "@v:[VECTOR_RANGE#4#$p] NOCONTENT PARAMS 2 p A DIALECT 2";
-    assert_eq!(cluster.run(Kind::Search, range).unwrap(), "[4 a b c d]");
-    assert!(cluster.request(Kind::Aggregate, "* LOAD * WITHCURSOR").unwrap().plan.deferred_columns.is_none());
-    for (kind, command) in [(Kind::Search, "* FILTER n 1 2"), (Kind::Aggregate, "* GROUPBY 0 REDUCE TOLIST 1 @n")] {
-        assert!(cluster.run(kind, command).unwrap_err().0.contains("version 0.5"));
-    }
 }
 
 #[test]

@@ -14,7 +14,6 @@ use crate::rpc::service;
 use bytes::{Buf, Bytes};
 use delays::{Delays, Series};
 use futures::future::BoxFuture;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::planted::{Bug, planted};
 use larder_base::random::mix;
@@ -129,7 +128,7 @@ pub(super) async fn probe_peers<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
         let (pause, asleep_ns) = ((env.until_relaxed_tick)(PROBE_PERIOD), (env.boot_ns)());
         (env.sleep)(pause).await;
         let (metadata, now_ns) = (member.metadata.state(), (env.boot_ns)());
-        let peer = choose_peer(&member, &metadata, turn).filter(|_| metadata.level >= FeatureLevel::AVOIDED_NODES);
+        let peer = choose_peer(&member, &metadata, turn);
         let mut state = slowness.state.lock();
         state.delays.own.record(now_ns.saturating_sub(asleep_ns + pause.as_nanos() as u64));
         if now_ns >= second_ns {

@@ -68,11 +68,8 @@ impl ClusterNode {
     /// Cordons a node, or ends its cordon, and waits until this node shows that.
     ///
     /// # Errors
-    /// During an upgrade, or if the metadata group cannot commit.
+    /// If the metadata group cannot commit.
     pub async fn cordon(&self, no: NodeNo, cordoned: bool) -> Result<(), String> {
-        if self.state().level < FeatureLevel::AVOIDED_NODES {
-            return Err("ERR cordons need Larder 0.5 on all nodes, and then larder upgrade --finish".into());
-        }
         self.propose(MetadataCommand::SetCordoned { no, cordoned }).await?;
         let applied =
             until_state(&self.metadata, |state| state.nodes.get(&no).is_none_or(|it| it.cordoned == cordoned));

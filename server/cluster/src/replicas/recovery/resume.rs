@@ -7,7 +7,6 @@ use super::replay::speculative_entry;
 use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::ReplicaManager;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Keyspace, reclaim};
@@ -16,7 +15,7 @@ use larder_persist::checkpoint::Section;
 use larder_replication::partition::Role;
 use larder_replication::partition::entry::SnapshotMeta;
 use larder_replication::persistence_hooks::raft_state::RaftState;
-use larder_replication::raft::{RejoinQuery, Start};
+use larder_replication::raft::Start;
 use openraft::{AsyncRuntime, Instant};
 use std::time::Duration;
 
@@ -34,8 +33,6 @@ enum ResumeError {
     Unreadable,
     #[error("another replica knows of votes or acknowledgements that the disk lacks: it was rolled back")]
     RolledBack,
-    #[error("since the checkpoint, too much was written, keys were merged or split, or its last writes were replaced")]
-    Outdated,
 }
 
 impl<RT: AsyncRuntime> ReplicaManager<RT> {
@@ -115,15 +112,6 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let others: Vec<ReplicaId> = voters.copied().filter(|other| other.node != replica.node).collect();
         if raft.is_contradicted::<RT>(&self.host, id, generation, &others).await {
             return Err(ResumeError::RolledBack);
-        }
-        // Under a leader of version 0.4, a replica that needs a snapshot would hold its items twice.
-        let (working, bytes) = (self.host.budget.working_memory(), keyspace.memory_bytes());
-        if assignment.level == FeatureLevel::FOURTH && others.len() > 1 && (1..bytes).contains(&working.share) {
-            let question = RejoinQuery { partition: id, generation, from: replica, others: &others };
-            if question.is_possible(&self.host, Some((raft.applied, keyspace.shape()))).await == Some(false) {
-                reclaim::later(keyspace);
-                return Err(ResumeError::Outdated);
-            }
         }
         Ok((keyspace, section, raft))
     }

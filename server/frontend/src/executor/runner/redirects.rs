@@ -58,9 +58,7 @@ fn elsewhere(runner: &Runner, candidate: &Candidate<'_>) -> Option<(Place, Endpo
     let Keys::OnePartition(place) = candidate.keys else { return None };
     let view = runner.cluster.as_ref()?;
     let target = view.target(place.slot, runner.cached.now.boot_ns)?;
-    // A node of 0.4 redirects to a new leader before that one's topology has caught up.
-    let is_new_leader = view.topology.shards.version == 0 && runner.dispatcher.partition(place.partition).leads();
-    (!is_script_without_keys(candidate) && !is_new_leader).then_some((place, target))
+    (!is_script_without_keys(candidate)).then_some((place, target))
 }
 
 /// Whether the client has sent READONLY, and this node is shown as a replica for the keys, or has one of them.

@@ -338,11 +338,6 @@ impl MemoryBudget {
         self.is_beyond_limit(self.clients_bytes.load(Ordering::Relaxed))
     }
 
-    /// Bytes that are neither charged nor reserved for entries; `u64::MAX` without a limit.
-    pub(crate) fn free_bytes(&self) -> u64 {
-        self.room().map_or(u64::MAX, |room| room.free.saturating_sub_unsigned(self.in_flight_bytes()).max(0) as u64)
-    }
-
     /// The memory that is reserved for entries which are not applied yet.
     pub fn in_flight_bytes(&self) -> usize {
         self.in_flight_bytes.load(Ordering::Relaxed)

@@ -1,7 +1,6 @@
 //! Tests of the memory budget of a leader with one follower.
 
 use super::*;
-use crate::partition::memory::compat::FreeMemory;
 use crate::partition::memory::footprint::SiblingWait;
 use crate::partition::memory::report::{MemoryReport, ReportedReplica};
 use crate::partition::memory::wait::{HOPELESS_NS, MemoryWait, OVERDRAW_NS, PATIENCE_NS, TIMEOUT_NS, Verdict};
@@ -55,6 +54,11 @@ impl Leader {
 fn report(index: u64, data: usize) -> MemoryReport {
     let replicas = vec![ReportedReplica { partition: PartitionId(0), index, bytes: data * MIB, oldest: 0 }];
     MemoryReport { data_limit: Some(100 * MIB), reserve: MIB, replicas, ..MemoryReport::default() }
+}
+
+/// Bytes that are neither charged nor reserved for entries.
+fn free_bytes(budget: &MemoryBudget) -> u64 {
+    budget.room().unwrap().free.saturating_sub_unsigned(budget.in_flight_bytes()).max(0) as u64
 }
 
 #[test]
@@ -158,25 +162,6 @@ fn writes_do_not_wait_for_other_leaders_to_evict_for_an_absent_follower() {
 }
 
 #[test]
-fn a_follower_of_the_last_release_counts_only_while_it_is_current() {
-    let leader = Leader::new(0, 100);
-    let translate = |applied| {
-        let (free, is_compressing, is_exhausted) = (3 * MIB as u64, false, false);
-        FreeMemory { free, demand: 0, applied, is_compressing, is_exhausted }.into_report(
-            &leader.budget,
-            FOLLOWER,
-            PartitionId(0),
-        )
-    };
-    leader.apply(2, 98);
-    leader.budget.note_report(FOLLOWER, translate(1).unwrap(), 0);
-    assert_eq!(leader.free_at_follower(0), 5);
-    assert_eq!(leader.budget.reported_index(FOLLOWER, PartitionId(0), 0), None, "it has not said that it has items");
-    (3..100).for_each(|index| leader.apply(index, 98));
-    assert_eq!(translate(1), None);
-}
-
-#[test]
 fn working_memory_is_not_reported() {
     let leader = Leader::new(100, 90);
     let limit = |now_ns| leader.budget.report_to(FOLLOWER, now_ns).map(|report| report.data_limit);
@@ -214,7 +199,7 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
         let is_above = budget.lower_ceiling();
         assert_eq!(is_above, used + reserve - reserve / 4 > limit, "{used}");
         assert_eq!(budget.shortfall_bytes(), if is_above { reserve / 4 } else { used + reserve - limit });
-        assert!(budget.free_bytes() >= (reserve / 4 * 3) as u64);
+        assert!(free_bytes(budget) >= (reserve / 4 * 3) as u64);
         if !is_above {
             break;
         }
@@ -222,7 +207,7 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
     // The same limit again changes nothing, and without eviction it holds at once.
     partition.footprint.set(1, 2 * limit);
     budget.set_limit_bytes(limit);
-    assert_eq!(budget.free_bytes(), 0);
+    assert_eq!(free_bytes(budget), 0);
     budget.set_evicts(false);
     budget.set_limit_bytes(limit / 2);
     assert!(!budget.has(0) && !budget.lower_ceiling());
@@ -234,12 +219,12 @@ fn fragmentation_is_evicted_for_as_a_surplus_one_step_at_a_time() {
     let measure = |times| (0..times).for_each(|_| assert!(budget.record_resident_bytes(300 * MIB)));
     for step in 1..=3 {
         measure(20);
-        assert_eq!((budget.surplus_bytes(), budget.free_bytes() as usize), (4 * MIB, 8 * MIB), "step {step}");
+        assert_eq!((budget.surplus_bytes(), free_bytes(budget) as usize), (4 * MIB, 8 * MIB), "step {step}");
         partition.footprint.set(1, (248 - 4 * step) * MIB);
         assert!(!budget.lower_ceiling());
     }
     measure(100);
-    assert_eq!((budget.surplus_bytes(), budget.free_bytes()), (4 * MIB, 0), "writes wait if eviction stalls");
+    assert_eq!((budget.surplus_bytes(), free_bytes(budget)), (4 * MIB, 0), "writes wait if eviction stalls");
 }
 
 #[test]
@@ -252,7 +237,7 @@ fn an_entry_waits_while_eviction_makes_progress() {
     }
     leader.apply(1, 79);
     assert!(leader.goes(10 * MIB, HOUR_NS));
-    assert_eq!(leader.budget.free_bytes() as usize, 21 * MIB - leader.budget.cost(10 * MIB, 1));
+    assert_eq!(free_bytes(&leader.budget) as usize, 21 * MIB - leader.budget.cost(10 * MIB, 1));
     assert!(leader.wait.is_none() && leader.budget.demand_bytes() == 0);
 }
 

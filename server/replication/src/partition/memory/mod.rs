@@ -4,7 +4,6 @@ pub(crate) mod account;
 pub mod address_space;
 pub(crate) mod budget;
 pub(crate) mod ceiling;
-pub(crate) mod compat;
 pub(crate) mod container;
 pub(crate) mod demand;
 mod eviction_fence;

@@ -261,7 +261,7 @@ impl MemoryBudget {
     /// The last entry in a node's replica, or 0 if that has no usable items. `None` without a fresh report.
     pub(crate) fn reported_index(&self, node: NodeNo, id: PartitionId, now_ns: u64) -> Option<u64> {
         let peer = self.peer(node)?;
-        let report = peer.fresh(now_ns).filter(|report| !report.is_inferred)?;
+        let report = peer.fresh(now_ns)?;
         report.replicas.iter().find(|replica| replica.partition == id).map(|replica| replica.index)
     }
 
@@ -270,7 +270,7 @@ impl MemoryBudget {
     pub(crate) fn awaits_shrinking(&self, partition: &Partition, now_ns: u64) -> bool {
         let all = self.peers.all.read();
         let latest = |id: PartitionId| {
-            let reports = all.values().filter_map(|peer| peer.fresh(now_ns)).filter(|report| !report.is_inferred);
+            let reports = all.values().filter_map(|peer| peer.fresh(now_ns));
             reports.flat_map(|report| &report.replicas).filter(|it| it.partition == id).max_by_key(|it| it.index)
         };
         let surplus = |other: &Arc<Partition>| {
@@ -331,7 +331,6 @@ impl MemoryBudget {
             surplus: self.surplus_bytes(),
             is_compressing: self.awaits_compression(),
             is_exhausted: self.is_exhausted(|| now_ns),
-            is_inferred: false,
             replicas: held().map(describe).collect(),
         })
     }

@@ -1,5 +1,5 @@
 //! Memory reports: what a node tells the nodes of its other replicas about its limit and its data. They travel behind
-//! AppendEntries requests and their replies, where version 0.4 ignores them.
+//! AppendEntries requests and their replies.
 
 use crate::raft::codec::{Decoded, Reader};
 use bytes::{BufMut, BytesMut};
@@ -29,8 +29,6 @@ pub(crate) struct MemoryReport {
     pub is_compressing: bool,
     /// Whether the node is full, and has nothing to evict.
     pub is_exhausted: bool,
-    /// Whether `replicas` is a guess, for a node of version 0.4. Not sent.
-    pub is_inferred: bool,
     /// In the order of their partitions. If the node knows of no limit anywhere, only those that wait for a sibling.
     pub replicas: Vec<ReportedReplica>,
 }
@@ -81,17 +79,7 @@ impl MemoryReport {
             let (partition, index) = (PartitionId(from.u16()?), from.u64()?);
             replicas.push(ReportedReplica { partition, index, bytes: from.u64()? as usize, oldest: from.u64()? });
         }
-        Ok(Some(Self {
-            data_limit,
-            container_room,
-            reserve,
-            demand,
-            surplus,
-            is_compressing,
-            is_exhausted,
-            is_inferred: false,
-            replicas,
-        }))
+        Ok(Some(Self { data_limit, container_room, reserve, demand, surplus, is_compressing, is_exhausted, replicas }))
     }
 }
 
@@ -111,7 +99,6 @@ mod tests {
             surplus: 4,
             is_compressing,
             is_exhausted,
-            is_inferred: false,
             replicas,
         };
         for report in [None, Some(MemoryReport::default()), Some(full)] {

@@ -172,12 +172,6 @@ impl<RT: AsyncRuntime> Group<RT> {
         bytes > 0 && self.resync.is_waiting() && bytes > self.host.budget.catch_up_bytes_max(&self.partition)
     }
 
-    /// Whether the log is known to lack entries that the voter on this node has missed.
-    pub(super) fn is_compacted_past(&self, node: NodeNo) -> bool {
-        let mut voters = self.progress().into_iter().filter(|one| one.voter && one.replica.node == node);
-        voters.any(|one| one.matched.is_some_and(|index| index < self.purged_index()))
-    }
-
     fn purged_index(&self) -> u64 {
         self.log.ends().0.map_or(0, |id| id.index)
     }
@@ -187,12 +181,9 @@ impl<RT: AsyncRuntime> Group<RT> {
 mod tests {
     use super::*;
     use crate::partition::Role;
-    use crate::partition::entry::{LeaderId, LogId};
     use crate::partition::testing::partition;
+    use crate::raft::Start;
     use crate::raft::tests::{TokioGroup, Wire, apply, change_voters, replica, start, until};
-    use crate::raft::{RejoinQuery, Start};
-    use larder_base::map_epoch::PartitionMapEpoch;
-    use larder_keyspace::KeyspaceShape;
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
@@ -224,30 +215,15 @@ mod tests {
         others[1].stop().await;
         let last = absent.last_applied().unwrap();
         until(|| (!leader.acknowledged(replica(3, 1))).then_some(())).await;
-        let question = RejoinQuery {
-            partition: absent.id(),
-            generation: 1,
-            from: replica(3, 2),
-            others: &[replica(1, 1), replica(2, 1)],
-        };
-        let ask = async |saved| question.is_possible(&leader.host, saved).await;
 
         write(30).await;
-        assert_eq!((ask(None).await, ask(Some((last, KeyspaceShape::FIRST))).await), (Some(true), Some(true)));
-        let replaced = LogId { leader_id: LeaderId { term: last.leader_id.term, node_id: 0 }, ..last };
-        let (unknown, merged) = (
-            LogId { index: u64::MAX, ..last },
-            KeyspaceShape { map_epoch: PartitionMapEpoch(1), ..KeyspaceShape::FIRST },
-        );
-        for saved in [(replaced, KeyspaceShape::FIRST), (unknown, KeyspaceShape::FIRST), (last, merged)] {
-            assert_eq!(ask(Some(saved)).await, Some(false), "{saved:?}");
-        }
+        assert!(leader.purged_index() <= last.index);
 
         write(35).await;
         while leader.log.bytes() > 3_000_000 {
             write(1).await;
         }
-        assert_eq!((ask(None).await, ask(Some((last, KeyspaceShape::FIRST))).await), (Some(false), Some(false)));
+        assert!(leader.purged_index() > last.index);
         futures::future::join_all([&leader, &others[0]].map(|group| group.stop())).await;
     }
 
@@ -299,7 +275,8 @@ mod tests {
         for number in 0.. {
             apply(&leader, &["set", &format!("key{}", number % 3), &value]).await;
             leader.run_housekeeping().await;
-            if leader.is_compacted_past(laggard) {
+            let matched = leader.progress().iter().find(|it| it.replica.node == laggard).and_then(|it| it.matched);
+            if matched.is_some_and(|index| index < leader.purged_index()) {
                 break;
             }
             if leader.log.bytes() > 3 * limit {

@@ -15,14 +15,12 @@ mod quarantine;
 mod read_grants;
 mod read_requests;
 pub(crate) mod recency;
-mod rejoin;
 mod resync;
 mod start;
 mod status;
 
 pub use members::{MembershipError, ReplicaProgress};
 pub use read_requests::FollowerReads;
-pub use rejoin::RejoinQuery;
 pub use start::Start;
 pub use status::ReplicaStatus;
 
@@ -31,7 +29,7 @@ use super::inbox::Inbox;
 use super::lease::{LeaseSampler, is_sole_voter};
 use super::log::{MemoryLog, entry_bytes};
 use super::messages::{AppendRange, AppendResponse, authorize_transfer};
-use super::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
+use super::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED, UNUSED_REPLY_BYTES};
 use super::receiver::Receiver;
 use super::resync::Resync;
 use super::throttle::SnapshotThrottle;
@@ -461,7 +459,6 @@ impl<RT: AsyncRuntime> Group<RT> {
             Kind::Read => self.serve_read_request(from, body).await?.write(answer),
             Kind::Recency => recency::receive_accesses(self, body)?,
             Kind::Unsaved => answer.put_u8(durable_quorum::is_unsaved(self, body.u8()? != 0).into()),
-            Kind::RejoinQuery => answer.put_u8(rejoin::answer_rejoin(self, from, body).await?.ok_or(None)?.into()),
             Kind::Witness => witness::testify(self, from, answer),
             Kind::Items => self.serve_resync(from, body, answer).await?,
             Kind::ItemsEnd => {
@@ -481,12 +478,9 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer: &mut BytesMut,
     ) -> Result<(), Option<Malformed>> {
         let request = body.append_request::<RT>()?;
-        // Version 0.4 does not send these.
-        if let Ok(needed_after) = body.u64() {
-            self.needed_after.store(needed_after, Ordering::Relaxed);
-            if let Some(report) = MemoryReport::read(body)? {
-                self.host.budget.note_report(from.node, report, (self.host.env.boot_ns)());
-            }
+        self.needed_after.store(body.u64()?, Ordering::Relaxed);
+        if let Some(report) = MemoryReport::read(body)? {
+            self.host.budget.note_report(from.node, report, (self.host.env.boot_ns)());
         }
         if self.log.is_contradicted_by(&request) {
             let _ = self.host.diverged.set(self.partition.id());
@@ -509,15 +503,10 @@ impl<RT: AsyncRuntime> Group<RT> {
         // Its future has kilobytes, which each enclosing one would copy.
         let result = Box::pin(self.raft.append_entries(request)).await.map_err(|_| None)?;
         answer.put_append_response(&AppendResponse::of(result, range));
-        // Leaders of version 0.4 go by the free memory. The index is read first, so that it is not ahead.
-        let applied = self.raft.data_metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
-        answer.put_u64_le(self.host.budget.free_bytes());
-        answer.put_u64_le(self.host.budget.demand_bytes() as u64);
+        answer.put_bytes(0, UNUSED_REPLY_BYTES[0]);
         answer.put_u8(self.host.lacks_disk_space(0).into());
         answer.put_u32_le(self.host.budget.headroom.get());
-        answer.put_u64_le(applied);
-        answer.put_u8(self.host.budget.awaits_compression().into());
-        answer.put_u8(self.host.budget.is_exhausted(self.host.env.boot_ns).into());
+        answer.put_bytes(0, UNUSED_REPLY_BYTES[1]);
         MemoryReport::write(self.host.budget.report_to(from.node, (self.host.env.boot_ns)()).as_ref(), answer);
         answer.put_u8(durable_quorum::is_unsaved(self, false).into());
         Ok(())

@@ -17,7 +17,6 @@ use super::machine::{Machine, Snapshot, SnapshotData};
 use super::messages::AppendResponse;
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, Mutations, Payload, SnapshotMeta};
-use crate::partition::memory::compat::FreeMemory;
 use crate::partition::memory::report::MemoryReport;
 use crate::partition::{Partition, SnapshotReader};
 use crate::persistence_hooks::durable_quorum::is_unsaved;
@@ -97,8 +96,7 @@ pub(crate) enum Kind {
     ItemsEnd = 10,
     /// Asks whether the disk of the replica lacks its items.
     Unsaved = 11,
-    /// Asks a leader whether its log continues a node's checkpoint.
-    RejoinQuery = 12,
+    // Number 12 is reserved: released versions have used it.
     /// Asks what the receiver knows of the sender's votes and acknowledgements.
     Witness = 13,
     /// Asks a leader for the read index or a read lease.
@@ -119,7 +117,6 @@ impl Kind {
             Self::Items,
             Self::ItemsEnd,
             Self::Unsaved,
-            Self::RejoinQuery,
             Self::Witness,
             Self::Read,
         ]
@@ -129,6 +126,8 @@ impl Kind {
     }
 }
 
+/// The lengths of two runs of bytes in a reply to AppendEntries that nobody reads. Version 0.5 expects them.
+pub(super) const UNUSED_REPLY_BYTES: [usize; 2] = [16, 10];
 /// Status of a reply: the request was executed, a payload follows.
 pub(crate) const STATUS_OK: u8 = 0;
 /// Status of a reply: this node does not hold the replica that was addressed, or cannot serve now.
@@ -310,19 +309,11 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
     /// Reads what a reply to AppendEntries says of the memory and the disk of its node.
     fn note_resources(&self, answer: &mut Reader) -> Result<(), Malformed> {
         let (budget, node, now_ns) = (&self.host.budget, self.address.to.node, (self.host.env.boot_ns)());
-        let (free, demand) = (answer.u64()?, answer.u64()? as usize);
+        answer.skip(UNUSED_REPLY_BYTES[0])?;
         self.host.full_disks.note(node, answer.u8()? != 0);
         self.partition.replica_headroom.note(node, answer.u32()?, now_ns);
-        let (applied, is_compressing, is_exhausted) = (answer.u64()?, answer.u8()? != 0, answer.u8()? != 0);
-        let report = match answer.0.is_empty() {
-            true => FreeMemory { free, demand, applied, is_compressing, is_exhausted }.into_report(
-                budget,
-                node,
-                self.partition.id(),
-            ),
-            false => MemoryReport::read(answer)?,
-        };
-        report.into_iter().for_each(|report| budget.note_report(node, report, now_ns));
+        answer.skip(UNUSED_REPLY_BYTES[1])?;
+        MemoryReport::read(answer)?.into_iter().for_each(|report| budget.note_report(node, report, now_ns));
         Ok(())
     }
 }
@@ -366,8 +357,7 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             let mut answer = answer?;
             let response = answer.append_response().map_err(unreachable)?;
             self.note_resources(&mut answer).map_err(unreachable)?;
-            // Version 0.4 does not send this, and has to be asked if this replica has a gap.
-            let has_gap = answer.u8().map_or_else(|_| is_unsaved(&group, false), |byte| byte != 0);
+            let has_gap = answer.u8().map_err(unreachable)? != 0;
             let acked = range.last.filter(|_| response == AppendResponse::Success).map_or(0, |id| id.index);
             let is_spare = group.record_answer(leader, self.address.to, acked);
             if range.prev != range.last {

@@ -3,7 +3,6 @@
 use super::generator::blob;
 use super::model::{BODY, TITLE};
 use super::replica::{LRU, Replica, meter};
-use crate::compat::Grammar;
 use crate::index::{Inquiry, Preparation, Progress, SLICE, Sacrifice, shed, usage, words_bytes};
 use crate::query::{Query, QueryOptions};
 use crate::schema::{Schema, Totals};
@@ -108,7 +107,6 @@ fn with_texts(schema: &str) -> (Replica, Arc<IndexRecord>) {
 }
 
 fn parse(record: &IndexRecord, text: &str) -> Query {
-    let grammar = Grammar::Current;
     let options = QueryOptions {
         dialect: 2,
         parameters: &[],
@@ -116,7 +114,6 @@ fn parse(record: &IndexRecord, text: &str) -> Query {
         is_in_order: false,
         slop: None,
         restrictions: &[],
-        grammar,
     };
     Query::parse(text.as_bytes(), &Schema::of(record).unwrap(), options).unwrap()
 }
