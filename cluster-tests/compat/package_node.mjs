@@ -48,17 +48,6 @@ const unexpected = () => 'computed again';
 
 const isStored = async (key) => (await other.exists(key)) === 1;
 
-/** A client whose server refuses the options of 0.4. */
-function oldServer() {
-  const isNew = (word) => ['DETAILS', 'SINCE', 'INHERIT', 'INPUTS', 'NOSTORE'].includes(word);
-  return {
-    async callBuffer(name, ...words) {
-      if (words.some(isNew)) throw new Error('ERR syntax error');
-      return other.callBuffer(name, ...words);
-    },
-  };
-}
-
 const functions = {
   async 'no caller waits for more than two computations that cannot be stored'({ clients, key, tag }) {
     let calls = 0;
@@ -99,41 +88,35 @@ const functions = {
     await getOrCompute(client, key, () => 'old');
     await invalidate(client, { keys: [key], stale: true });
     await hold(key);
-    for (const reader of [client, oldServer()]) {
-      const middle = () => getOrCompute(reader, `${key}:middle`, () => getOrCompute(reader, key, unexpected), LONG);
-      const beside = () => getOrCompute(reader, `${key}:beside`, () => 1);
-      const both = () => Promise.all([middle(), beside()]);
-      assert.deepEqual(await getOrCompute(reader, `${key}:top`, both, LONG), ['old', 1]);
-      assert.deepEqual(await other.mget(`${key}:top`, `${key}:middle`, `${key}:beside`), [null, null, '1']);
-    }
+    const middle = () => getOrCompute(client, `${key}:middle`, () => getOrCompute(client, key, unexpected), LONG);
+    const beside = () => getOrCompute(client, `${key}:beside`, () => 1);
+    const both = () => Promise.all([middle(), beside()]);
+    assert.deepEqual(await getOrCompute(client, `${key}:top`, both, LONG), ['old', 1]);
+    assert.deepEqual(await other.mget(`${key}:top`, `${key}:middle`, `${key}:beside`), [null, null, '1']);
     await hold(`${key}:top`);
   },
 
   async 'a value inherits the tags of what it has read'({ client, key, tag }) {
-    for (const [reader, warmLevels] of [[client, [0, 1, 2]], [oldServer(), [0, 1]]]) {
-      const read = (level) =>
-        getOrCompute(reader, `${key}:${level}`, () => (level > 1 ? read(level - 1) : tag), {
-          tags: (value) => (level > 1 ? [] : [value]),
-        });
-      for (const level of warmLevels) {
-        if (level > 0) await read(level);
-        await read(3);
-        assert.ok(await isStored(`${key}:3`));
-        await invalidate(client, { tags: [tag] });
-        assert.ok(!(await isStored(`${key}:3`)));
-      }
+    const read = (level) =>
+      getOrCompute(client, `${key}:${level}`, () => (level > 1 ? read(level - 1) : tag), {
+        tags: (value) => (level > 1 ? [] : [value]),
+      });
+    for (const level of [0, 1, 2]) {
+      if (level > 0) await read(level);
+      await read(3);
+      assert.ok(await isStored(`${key}:3`));
+      await invalidate(client, { tags: [tag] });
+      assert.ok(!(await isStored(`${key}:3`)));
     }
   },
 
   async 'no tag is lost where a value inherits too many'({ client, key, tag }) {
-    for (const reader of [client, oldServer()]) {
-      const tags = (part) => Array.from({ length: 200 }, (_, number) => `${tag}:${part}:${number}`);
-      const read = (part) => getOrCompute(reader, `${key}:${part}`, () => 1, { tags: tags(part) });
-      await getOrCompute(reader, key, async () => (await read(1)) + (await read(2)), LONG);
-      assert.equal(await isStored(key), reader === client);
-      await invalidate(client, { tags: [`${tag}:2:199`] });
-      assert.ok(!(await isStored(key)));
-    }
+    const tags = (part) => Array.from({ length: 200 }, (_, number) => `${tag}:${part}:${number}`);
+    const read = (part) => getOrCompute(client, `${key}:${part}`, () => 1, { tags: tags(part) });
+    await getOrCompute(client, key, async () => (await read(1)) + (await read(2)), LONG);
+    assert.ok(await isStored(key));
+    await invalidate(client, { tags: [`${tag}:2:199`] });
+    assert.ok(!(await isStored(key)));
     await hold(key);
   },
 

@@ -361,30 +361,6 @@ class Inputs(Fixture, unittest.TestCase):
         self.assertFalse(self.other.exists(self.key))
         self.hold()
 
-    def test_an_older_server_gets_its_own_options_until_it_is_upgraded(self):
-        refused = {"DETAILS", "SINCE", "INHERIT", "INPUTS", "NOSTORE"}
-
-        class Older(redis.Redis):
-            def execute_command(self, *args, **options):
-                if refused.intersection(args):
-                    raise redis.ResponseError("syntax error")
-                return super().execute_command(*args, **options)
-
-        with Older(HOST, PORTS[0]) as client, mock.patch("larder_cache._protocol.DETAILS_RETRY_SECONDS", 0.05):
-            cache = self.cache = Cache(client)
-            cache.get_or_compute(self.inner, lambda: 1, tags=[self.tag])
-            cache.get_or_compute(self.key, lambda: cache.get_or_compute(self.inner, unexpected, tags=[self.tag]))
-            self.assert_tagged(self.tag)
-
-            def stores_many_tags():
-                cache.get_or_compute(self.inner, lambda: add_tags(f"many:{number}" for number in range(300)), **LONG)
-                return self.other.exists(self.inner)
-
-            self.assertFalse(stores_many_tags())
-            self.test_a_value_from_a_stale_input_is_not_stored()
-            refused.clear()
-            until(stores_many_tags)
-
 
 def returning(value):
     return lambda: asyncio.sleep(0, value)

@@ -21,8 +21,6 @@ const INVALIDATION_NAMES_MAX = 4096;
 
 const POLL_MS_MIN = 5;
 const POLL_MS_MAX = 50;
-/** How long a server that has refused the options of 0.4 is not asked for them. */
-const FALLBACK_MS = 10_000;
 
 /** Makes node-redis return bulk strings, whose RESP type is `$`, as Buffers. */
 const AS_BUFFERS = { typeMapping: { ['$'.charCodeAt(0)]: Buffer } };
@@ -127,7 +125,6 @@ function counted(option, list) {
 export class Connection {
   #send;
   #keyPrefix;
-  #fallbackEndMs = 0;
   /** Orders the starts of calls and of lookups. */
   #order = 0;
   /** @type {Map<string, { sent: number, reply: Promise<Reply> }>} */
@@ -151,22 +148,6 @@ export class Connection {
     };
     // The clients add their prefix only to the commands that they know.
     this.#keyPrefix = String(/** @type {any} */ (client).options?.keyPrefix ?? '');
-  }
-
-  /**
-   * Sends a command with options of 0.4. Calls `fallback` for an older server, or during an upgrade.
-   * @param {Word[]} words
-   * @param {() => Promise<unknown>} fallback
-   */
-  async #sendOr(words, fallback) {
-    if (performance.now() < this.#fallbackEndMs) return fallback();
-    try {
-      return await this.#send(words);
-    } catch (error) {
-      if (!String(Object(error).message).startsWith('ERR syntax error')) throw error;
-      this.#fallbackEndMs = performance.now() + FALLBACK_MS;
-      return fallback();
-    }
   }
 
   /**
@@ -208,7 +189,7 @@ export class Connection {
    */
   async #lead(name, key, leaseMs, ticket, signal) {
     const words = ['CACHE.GET', this.#keyPrefix + key, 'LEASE', String(leaseMs)];
-    const reply = this.#sendOr([...words, 'DETAILS', ...(ticket ? ['SINCE', ticket] : [])], () => this.#send(words))
+    const reply = this.#send([...words, 'DETAILS', ...(ticket ? ['SINCE', ticket] : [])])
       .then(([state, value, token, lineage, next]) => {
         return { state: String(state), value, token, lineage: lineage?.toString(), ticket: next?.toString() };
       })
@@ -259,18 +240,18 @@ export class Connection {
   }
 
   /**
-   * The lineage of a key, if it is a hit and the server has lineages.
+   * The lineage of a key, if it is a hit.
    * @param {string} key
    * @returns {Promise<string | undefined>}
    */
   async lineage(key) {
-    const replies = await this.#sendOr(['CACHE.MGET', '1', this.#keyPrefix + key, 'DETAILS'], async () => [[]]);
+    const replies = await this.#send(['CACHE.MGET', '1', this.#keyPrefix + key, 'DETAILS']);
     return replies[0][3]?.toString();
   }
 
   /**
    * Stores a value, unless the token is void or an input is stale. The server then hands it to those who waited.
-   * Returns whether it was stored. A server before 0.4 gets only the first TAGS_MAX of `tags`.
+   * Returns whether it was stored.
    * @param {string} key
    * @param {Word} data
    * @param {{ token?: Buffer | null, ttlMs?: number, staleMs?: number, tags?: string[], inputs?: Inputs }} options
@@ -286,11 +267,7 @@ export class Connection {
     const mayStore = !inputs.isStale;
     if (!mayStore && !token) return false;
     const options = mayStore ? [...counted('INHERIT', inherited), ...counted('INPUTS', lineages)] : ['NOSTORE'];
-    const fallback = async () => {
-      if (mayStore && lineages.length === 0 && all.length === tags.length) return this.#send(words);
-      return token && this.release(key, token);
-    };
-    const reply = await (options.length === 0 ? this.#send(words) : this.#sendOr([...words, ...options], fallback));
+    const reply = await this.#send([...words, ...options]);
     this.#pauses.get(key)?.end();
     return !!reply;
   }

@@ -43,11 +43,6 @@ class Reply(NamedTuple):
     token: bytes | None
     lineage: bytes | None = None
     ticket: bytes | None = None
-    has_details: bool = False
-
-    @classmethod
-    def of(cls, elements: Sequence[Any]) -> Reply:
-        return cls(*elements)._replace(has_details=len(elements) > 3)
 
     @property
     def is_final(self) -> bool:

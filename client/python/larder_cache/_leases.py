@@ -22,7 +22,7 @@ import redis.asyncio
 from ._commands import BYPASS, Command, Name, Reply, Request, Serializer
 from ._inputs import order
 from ._locks import LOCK_CHECK_SECONDS
-from ._protocol import Call, Computation, Dialect, Steps, release, sees_private_data
+from ._protocol import Call, Computation, Steps, get, release, sees_private_data
 
 T = TypeVar("T")
 
@@ -85,7 +85,6 @@ class Lookups:
     """The lookups in progress at one database of one cluster, each with its place in `order`."""
 
     def __init__(self) -> None:
-        self.dialect = Dialect()
         self.spares: dict[Name, Spare] = {}
         self.of_threads: dict[Hashable, tuple[int, Future[Reply | None]]] = {}
         self.of_tasks: dict[Hashable, tuple[int, asyncio.Task[Reply]]] = {}
@@ -99,7 +98,7 @@ class Leases:
     ) -> None:
         self.execute = execute
         self.serializer = serializer
-        self.dialect = lookups.dialect
+        self._cache = lookups
         self._blocking = blocking
         self._lookups = lookups.of_threads
         self._spares = lookups.spares
@@ -138,7 +137,7 @@ class Leases:
         key, own = call.request.key, call.reply
         if not is_brief:
             yield from call.decline()
-            own = yield from self.dialect.get(replace(call.request, lease_ms=1).get(0))
+            own = yield from get(replace(call.request, lease_ms=1).get(0))
         call.reply = call.reply._replace(state=BYPASS, token=None)
         if (spare := self._spares.get(key)) and time.monotonic() < spare.expires_at:
             if sees_private_data(spare.received):
@@ -149,7 +148,7 @@ class Leases:
         self._spares[key] = Spare(own._replace(value=None), next(order), time.monotonic() + SPARE_SECONDS)
 
     def _wait(self, request: Request) -> Call:
-        call, began = Call(request, self.dialect), next(order)
+        call, began = Call(request, self._cache), next(order)
         while True:
             # A forked process does not have the threads that would finish its parent's lookups.
             name = (os.getpid(), _group(call))
@@ -189,7 +188,7 @@ class Leases:
 
     def _look_up(self, call: Call) -> Reply:
         sent_at = time.monotonic()
-        reply = self.perform(call.look_up(self.dialect, self._blocking.wait_ms(len(self._lookups), call)))
+        reply = self.perform(call.look_up(self._blocking.wait_ms(len(self._lookups), call)))
         if seconds := _pause_seconds(call, reply, sent_at):
             time.sleep(seconds)
         return reply
@@ -216,7 +215,7 @@ class AsyncLeases:
     ) -> None:
         self._execute = execute
         self._serializer = serializer
-        self._dialect = lookups.dialect
+        self._cache = lookups
         self._blocking = blocking
         self._lookups = lookups.of_tasks
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -237,7 +236,7 @@ class AsyncLeases:
         return value
 
     async def _acquire(self, request: Request) -> Call:
-        call, began = Call(request, self._dialect), next(order)
+        call, began = Call(request, self._cache), next(order)
         checks = None
         try:
             while not (await self._take_reply(call, began) or call.locks.blocks):
@@ -281,7 +280,7 @@ class AsyncLeases:
 
     async def _look_up(self, call: Call) -> Reply:
         sent_at = time.monotonic()
-        reply = await self._perform(call.look_up(self._dialect, self._blocking.wait_ms(len(self._lookups), call)))
+        reply = await self._perform(call.look_up(self._blocking.wait_ms(len(self._lookups), call)))
         if seconds := _pause_seconds(call, reply, sent_at):
             await asyncio.sleep(seconds)
         return reply

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import redis
 
-from ._commands import BYPASS, INHERITED_MAX, TAGS_MAX, Command, Reply, Request, Serializer, counted
+from ._commands import BYPASS, INHERITED_MAX, Command, Reply, Request, Serializer, counted
 from ._inputs import Inputs, add_tags, enclosing, order, record, record_stale
 from ._locks import LockWatch
 
@@ -23,33 +23,10 @@ Steps: TypeAlias = Generator[Command, Any, T]
 
 logger = logging.getLogger("larder_cache")
 
-DETAILS_RETRY_SECONDS = 5.0
 
-
-class Dialect:
-    """Remembers for a while that the server takes only the options of version 0.3."""
-
-    def __init__(self) -> None:
-        self._retry_at = 0.0
-
-    @property
-    def has_details(self) -> bool:
-        return time.monotonic() >= self._retry_at
-
-    def falls_back(self, error: redis.ResponseError) -> bool:
-        """Whether the error refuses DETAILS."""
-        if is_refusal := str(error).startswith("syntax error"):
-            self._retry_at = time.monotonic() + DETAILS_RETRY_SECONDS
-        return is_refusal
-
-    def get(self, command: Command, ticket: bytes | None = None) -> Steps[Reply]:
-        if self.has_details:
-            try:
-                return Reply.of((yield (*command, "DETAILS", *(("SINCE", ticket) if ticket else ()))))
-            except redis.ResponseError as error:
-                if not self.falls_back(error):
-                    raise
-        return Reply.of((yield command))
+def get(command: Command, ticket: bytes | None = None) -> Steps[Reply]:
+    """Sends a CACHE.GET, and asks for the lineage and the ticket."""
+    return Reply(*(yield (*command, "DETAILS", *(("SINCE", ticket) if ticket else ()))))
 
 
 def sees_private_data(as_of: int | None = None) -> bool:
@@ -89,13 +66,13 @@ class Call:
         self.is_private: bool | None = None
         self.locks = LockWatch()
 
-    def look_up(self, dialect: Dialect, wait_ms: int) -> Steps[Reply]:
+    def look_up(self, wait_ms: int) -> Steps[Reply]:
         try:
-            reply = yield from dialect.get(self.request.get(wait_ms), self.ticket)
+            reply = yield from get(self.request.get(wait_ms), self.ticket)
         except redis.ResponseError as error:
             if "cache-max-waiters" not in str(error):
                 raise
-            reply = yield from dialect.get(self.request.get(0), self.ticket)
+            reply = yield from get(self.request.get(0), self.ticket)
         # A caller that finds the lease free keeps it in spite of a marker, since its value may be fit to store.
         if reply.state == b"miss" and (reply.token is None or self.is_waiting) and (yield from self.is_bypassed()):
             yield from release(self.request, reply.token)
@@ -104,7 +81,7 @@ class Call:
 
     def is_bypassed(self) -> Steps[bool]:
         try:
-            return Reply.of((yield ("CACHE.GET", self.request.marker))).state == b"hit"
+            return Reply(*(yield ("CACHE.GET", self.request.marker))).state == b"hit"
         except redis.RedisError:
             return False
 
@@ -173,13 +150,10 @@ class Computation(Inputs):
         is_repeated = self.call.is_waiting and isinstance(error, Exception)
         return release(self.call.request, self.call.reply.token, bypass=is_repeated)
 
-    def _options(self, request: Request, has_details: bool) -> Command | None:
+    def _options(self, request: Request) -> Command | None:
         """The options of CACHE.SET, or None if it must not be sent."""
         if self.is_private:
             return None
-        if not has_details:
-            fits = not self.is_stale and len(self.tags) <= TAGS_MAX
-            return (*request.expiry, *counted("TAGS", self.tags)) if fits else None
         if self.is_stale:
             return ("NOSTORE",)
         inherited = self.tags.difference(request.tags)
@@ -194,13 +168,10 @@ class Computation(Inputs):
         if lease.token is None:
             return False
         try:
-            if (options := self._options(request, lease.has_details)) is not None:
+            if (options := self._options(request)) is not None:
                 if (yield ("CACHE.SET", request.key, data, "TOKEN", lease.token, *options)):
                     return True
                 record_stale()
-                # A server of version 0.3 does not hand a refused value to the waiters.
-                if not lease.has_details and self.call.is_waiting:
-                    yield ("CACHE.SET", request.marker, 1, "PX", request.marker_ms)
                 return False
         except redis.DataError:
             raise

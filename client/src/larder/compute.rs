@@ -1,7 +1,7 @@
 //! Look-aside caching under leases: [`Larder::get_or_compute`].
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,9 +11,6 @@ use tokio::time::{Instant, timeout_at};
 use super::Larder;
 use super::inputs::Inputs;
 use crate::{Command, Error, FromValue, ToArgs, Value};
-
-/// How long DETAILS is omitted after a server has refused it.
-const FALLBACK_PERIOD: Duration = Duration::from_secs(30);
 
 /// How [`Larder::get_or_compute`] caches a value.
 #[derive(Debug, Clone)]
@@ -71,15 +68,9 @@ fn ms(duration: Duration) -> u64 {
 pub(super) struct Waits {
     /// By key and ticket. The task that waits at the server holds the write lock, and the others wait for that.
     gates: Mutex<HashMap<Vec<u8>, Weak<RwLock<()>>>>,
-    /// When the server last refused DETAILS, as version 0.3 does.
-    refused: Mutex<Option<Instant>>,
 }
 
 impl Waits {
-    fn refused(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn of(&self, key: &[u8]) -> Arc<RwLock<()>> {
         let mut all = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
         all.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -114,21 +105,16 @@ struct Found {
     is_fresh: bool,
     value: Option<Bytes>,
     token: Option<Bytes>,
-    has_details: bool,
     lineage: Option<Bytes>,
     ticket: Option<Bytes>,
 }
 
 impl Found {
     fn of(elements: Vec<Option<Bytes>>) -> Self {
-        let (has_details, mut elements) = (elements.len() > 3, elements.into_iter());
+        let mut elements = elements.into_iter();
         let [state, value, token, lineage, ticket] = std::array::from_fn(|_| elements.next().flatten());
-        Self { is_fresh: state.is_some_and(|state| state == "hit"), value, token, has_details, lineage, ticket }
+        Self { is_fresh: state.is_some_and(|state| state == "hit"), value, token, lineage, ticket }
     }
-}
-
-fn is_unknown_option(error: &Error) -> bool {
-    matches!(error, Error::Reply(text) if text.starts_with("ERR syntax error"))
 }
 
 impl Larder {
@@ -150,9 +136,9 @@ impl Larder {
     /// ```
     ///
     /// Calls within `compute`, in the same task, are its inputs. The value is not stored if one of them was stale, and
-    /// from Larder 0.4 on it inherits their tags.
+    /// it inherits their tags.
     ///
-    /// If `compute` fails or the call is dropped, the next caller gets the lease. This needs Larder 0.3 or later.
+    /// If `compute` fails or the call is dropped, the next caller gets the lease.
     ///
     /// # Errors
     /// Those of `compute`, unless it was refreshing a value that is still fresh. Those of [`Larder::call`], unless they
@@ -169,7 +155,7 @@ impl Larder {
         F: Future<Output = Result<T, E>>,
     {
         let key = key.as_ref();
-        let Found { is_fresh, value: old, token, has_details, lineage, .. } = self.find(key, caching).await?;
+        let Found { is_fresh, value: old, token, lineage, .. } = self.find(key, caching).await?;
         let decode = |bytes| {
             Inputs::of_cached(is_fresh, lineage).pass_on(&caching.tags);
             Ok(T::from_value(Value::Bulk(bytes))?)
@@ -187,17 +173,15 @@ impl Larder {
                 (computed, _) => (computed?, inputs),
             }
         };
-        let (Some(token), Some(inherited)) = (&lease.token, inputs.options(has_details)) else { return Ok(value) };
+        let Some(token) = &lease.token else { return Ok(value) };
         let stored = Command::new(&value);
         if stored.len() != 1 {
             return Err(Error::Invalid("a cached value must be a single argument, such as a string".into()).into());
         }
         let expiry = (caching.ttl.map(|ttl| ("PX", ms(ttl))), "STALE", ms(caching.stale));
-        let tags = ("TAGS", caching.tags.len(), &caching.tags, inherited);
+        let tags = ("TAGS", caching.tags.len(), &caching.tags, inputs.options());
         match self.run(("CACHE.SET", key, stored, ("TOKEN", token), expiry, tags)).await {
             Ok(()) => lease.token = None,
-            // The key's partition has yet to learn that the upgrade is finished.
-            Err(error) if is_unknown_option(&error) => {}
             Err(error) if matches!(error.prefix(), Some("ERR" | "NOPERM")) => return Err(error.into()),
             Err(_) => {}
         }
@@ -223,20 +207,13 @@ impl Larder {
         }
     }
 
-    /// Sends CACHE.GET, with DETAILS if the server takes that.
+    /// Sends CACHE.GET with DETAILS.
     async fn look_up(&self, get: &Command, ticket: Option<&Bytes>) -> Result<Found, Error> {
-        let mut may_repeat = true;
-        loop {
-            let has_details = self.inner.waits.refused().is_none_or(|at| at.elapsed() > FALLBACK_PERIOD);
-            let command = Command::new((get, has_details.then(|| ("DETAILS", ticket.map(|it| ("SINCE", it))))));
-            match self.call(command).await {
-                Err(error) if has_details && is_unknown_option(&error) => {
-                    *self.inner.waits.refused() = Some(Instant::now())
-                }
-                // A lease that was granted in vain just runs out.
-                Err(Error::Uncertain(_)) if may_repeat => may_repeat = false,
-                result => return result.map(Found::of),
-            }
+        let command = Command::new((get, "DETAILS", ticket.map(|it| ("SINCE", it))));
+        match self.call(&command).await {
+            // A lease that was granted in vain just runs out.
+            Err(Error::Uncertain(_)) => self.call(&command).await.map(Found::of),
+            result => result.map(Found::of),
         }
     }
 }

@@ -42,19 +42,16 @@ impl Inputs {
         });
     }
 
-    /// The options of CACHE.SET. `None` if the server has none that keeps the value from being stored.
-    pub fn options(&self, takes_lineage: bool) -> Option<Command> {
-        let mut options = Command::new(());
-        if !takes_lineage {
-            return (!self.has_stale).then_some(options);
-        }
+    /// The options of CACHE.SET.
+    pub fn options(&self) -> Command {
         if self.has_stale || self.tags.len().max(self.lineages.len()) > NAMES_MAX {
-            return Some(Command::new("NOSTORE"));
+            return Command::new("NOSTORE");
         }
+        let mut options = Command::new(());
         for (option, names) in [("INHERIT", &self.tags), ("INPUTS", &self.lineages)] {
             options = Command::new((options, (!names.is_empty()).then_some((option, names.len()))));
             names.iter().for_each(|name| options.push(name));
         }
-        Some(options)
+        options
     }
 }

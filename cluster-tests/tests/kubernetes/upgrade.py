@@ -4,7 +4,7 @@ from control_plane import run, wait_until
 from load import Load
 from release import CHART, Release, Secrets
 
-RELEASE_COMMIT = "8ae0e0a9"
+RELEASE_COMMIT = "c771606a"
 
 
 class Upgrade(Release):

@@ -78,7 +78,7 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert_eq!(keys_for_redis(&file), 1000);
-    assert!(String::from_utf8_lossy(&fs::read(&file).unwrap()).contains(r#""format":2"#), "0.3 must refuse it");
+    assert!(String::from_utf8_lossy(&fs::read(&file).unwrap()).contains(r#""format":2"#));
 
     // The restore runs as the user that it switches off.
     let target = lone("target", directory.path(), &["--partitions", "5"]);

@@ -8,7 +8,6 @@ use tempfile::TempDir;
 /// `curl` runs the file `http` with the URL.
 const STAND_INS: &str = r#"
 curl() { for url; do :; done; sh http "$url"; }
-larder() { if [ "$1" = --version ]; then cat version; else command larder "$@"; fi; }
 sleep() { echo pause | tee -a pauses; }
 "#;
 
@@ -118,8 +117,6 @@ fn a_first_pod_without_data_asks_all_pods_or_does_not_start() {
     ] {
         let pod = Pod::new(scale);
         pod.write("chart/replicas", values);
-        pod.write("secrets/cluster-secret", "");
-        pod.write("chart/since-0.4.toml", "");
         pod.write(file, "");
         pod.write("http", "[ -e answers ]");
         let (is_success, config) = pod.run("start", "a-b-0");
@@ -130,17 +127,11 @@ fn a_first_pod_without_data_asks_all_pods_or_does_not_start() {
 }
 
 #[test]
-fn an_older_image_or_pod_gets_its_password_and_no_newer_setting() {
-    for (version, file, is_new) in
-        [("0.4.0", "cluster-secret", true), ("0.3.0", "cluster-secret", false), ("0.4.0", "none", false)]
-    {
-        let pod = Pod::new(Some(3));
-        pod.write("version", &format!("larder {version}\n"));
-        pod.write(&format!("secrets/{file}"), "");
-        pod.write("chart/since-0.4.toml", "newer = 1\n");
-        let config = pod.run_with("start", &[("POD", "a-1"), ("REQUIREPASS", "word")]).1;
-        let found = ["newer = ", "requirepass-file = ", "requirepass = \"word\""].map(|text| config.contains(text));
-        assert_eq!(found, [is_new, is_new, !is_new], "{config}");
+fn a_pod_reads_its_password_from_the_file_if_it_has_one() {
+    for (variables, has_password) in [(&[("POD", "a-1"), ("REQUIREPASS", "")][..], true), (&[("POD", "a-1")], false)] {
+        let config = Pod::new(Some(3)).run_with("start", variables).1;
+        assert!(config.contains("secrets-dir = "), "{config}");
+        assert_eq!(config.contains("requirepass-file = "), has_password, "{config}");
     }
 }
 

@@ -143,23 +143,19 @@ sentinel: 26379
     {{- $_ = set $settings "tls-cluster" .cluster -}}
   {{- end -}}
 {{- end -}}
+{{- $defaults := dict "initial-maxmemory-protect" "@queues" "credentials-grace" 60 "bootstrap-quorum" "all" -}}
+{{- /* Users in `config` only seed a cluster, which may have got more users by commands since. */ -}}
+{{- if not (or (hasKey .Values.config "aclfile") (hasKey .Values.config "user")) -}}
+  {{- $_ = set $defaults "credentials-owner" "files" -}}
+{{- end -}}
+{{- range $name, $value := $defaults -}}
+  {{- if not (hasKey $.Values.config $name) -}}
+    {{- $_ = set $settings $name $value -}}
+  {{- end -}}
+{{- end -}}
 {{- range $source := list $settings .Values.config -}}
 {{- range $name, $value := $source }}
 {{ $name }} = {{ kindIs "bool" $value | ternary (empty $value | ternary "no" "yes") $value | toRawJson }}
-{{- end -}}
-{{- end -}}
-{{- end }}
-
-{{/* Defaults for `config` that Larder 0.3 would refuse. */}}
-{{- define "larder.newerSettings" -}}
-{{- $settings := dict "initial-maxmemory-protect" "@queues" "credentials-grace" 60 "bootstrap-quorum" "all" -}}
-{{- /* Users in `config` only seed a cluster, which may have got more users by commands since. */ -}}
-{{- if not (or (hasKey .Values.config "aclfile") (hasKey .Values.config "user")) -}}
-  {{- $_ := set $settings "credentials-owner" "files" -}}
-{{- end -}}
-{{- range $name, $value := $settings }}
-{{- if not (hasKey $.Values.config $name) }}
-{{ $name }} = {{ toRawJson $value }}
 {{- end -}}
 {{- end -}}
 {{- end }}

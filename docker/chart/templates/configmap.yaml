@@ -6,8 +6,6 @@ metadata:
 data:
   larder.toml: |
     {{- include "larder.settings" . | trim | nindent 4 }}
-  since-0.4.toml: |
-    {{- include "larder.newerSettings" . | trim | nindent 4 }}
   {{- /* Not among the settings, because scaling must not restart the pods. */}}
   replicas: {{ .Values.replicaCount | default 3 | int | quote }}
   {{- (.Files.Glob "scripts/*").AsConfig | nindent 2 }}

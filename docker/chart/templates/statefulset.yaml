@@ -16,7 +16,7 @@ spec:
     metadata:
       labels: {{ merge (include "larder.selector" . | fromYaml) .Values.podLabels | toJson }}
       annotations:
-        checksum/settings: {{ print (include "larder.settings" .) (include "larder.newerSettings" .) | sha256sum | quote }}
+        checksum/settings: {{ include "larder.settings" . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -66,20 +66,9 @@ spec:
             - name: MACHINE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
-            # For an image of 0.3, and for that version's scripts after a rollback.
-            - name: LARDER_CLUSTER_SECRET
-              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: cluster-secret}}
             {{- if .Values.auth.enabled }}
-            - name: REQUIREPASS
-              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: password}}
-            {{- end }}
-            {{- if .Values.auth.httpToken }}
-            - name: HTTP_TOKEN
-              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: http-token}}
-            {{- end }}
-            {{- if .Values.sentinel.password }}
-            - name: SENTINEL_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: sentinel-password}}
+            # Tells the start script that the Secret has a password. The node reads that from its file.
+            - {name: REQUIREPASS, value: ""}
             {{- end }}
             # For `larder drain`, `larder status` and the other commands in this container.
             {{- include "larder.login" . | nindent 12 }}

@@ -16,7 +16,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often the list of nodes is read, and how often while it is refused, which ACL LOG records.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(1);
 const DISCOVERY_PERIOD_REFUSED: Duration = Duration::from_secs(30);
-const SYNTAX_ERROR: &str = "ERR syntax error";
 
 /// How to reach Larder.
 pub struct Nodes {
@@ -47,13 +46,11 @@ pub(crate) struct Cache {
     /// Counts through the given addresses, and then through the members.
     turn: usize,
     connection: Option<Connection>,
-    /// Whether Larder has refused the last command that needs feature level 4.
-    is_old: bool,
 }
 
 impl Cache {
     pub fn new(nodes: Nodes) -> Self {
-        Self { nodes, members: Vec::new(), discovered: None, turn: 0, connection: None, is_old: false }
+        Self { nodes, members: Vec::new(), discovered: None, turn: 0, connection: None }
     }
 
     /// Larder's time, in Unix milliseconds.
@@ -76,36 +73,20 @@ impl Cache {
         for names in Vec::from_iter(names).chunks(BATCH_SIZE) {
             let mut command = Command::new("CACHE.INVALIDATE");
             push_list(&mut command, "TABLES", names);
-            self.call_or(command, ("CACHE.INVALIDATE", "TAGGED")).await?;
+            self.call(command).await?;
         }
         Ok(())
     }
 
-    /// Sends a command that needs feature level 4, and `fallback` if the cluster is below that.
-    pub async fn call_or(&mut self, command: impl ToArgs, fallback: impl ToArgs) -> Result<(), Error> {
-        let is_old = self.call_if_known(command).await?.is_none();
-        if is_old && !self.is_old {
-            tracing::warn!("until Larder's upgrade to 0.4 is finished, what affects one table affects all tagged keys");
-        }
-        self.is_old = is_old;
-        if is_old { self.call(fallback).await.map(drop) } else { Ok(()) }
-    }
-
     /// Returns the reply, which is null if Larder has no memory for a SET.
     pub async fn call(&mut self, command: impl ToArgs) -> Result<Value, Error> {
-        self.call_if_known(command).await?.ok_or_else(|| Error::Refused(format!("Larder: {SYNTAX_ERROR}")))
-    }
-
-    /// Returns `None` if Larder does not know an option.
-    async fn call_if_known(&mut self, command: impl ToArgs) -> Result<Option<Value>, Error> {
         let command = Command::new(command);
         let words: Vec<&[u8]> = command.words().collect();
         let (start, mut limit) = (Instant::now(), ATTEMPT_TIMEOUT);
         loop {
             let reason = match timeout(limit, self.attempt(&words)).await {
-                Ok(Ok(reply)) => return Ok(Some(reply)),
-                Ok(Err(larder_client::Error::Reply(text))) if text.starts_with(SYNTAX_ERROR) => return Ok(None),
-                Ok(Err(error)) if error.prefix() == Some("OOM") && words[0] == b"SET" => return Ok(Some(Value::Null)),
+                Ok(Ok(reply)) => return Ok(reply),
+                Ok(Err(error)) if error.prefix() == Some("OOM") && words[0] == b"SET" => return Ok(Value::Null),
                 Ok(Err(error)) => match advice(&error) {
                     Some(advice) => {
                         self.move_on();
@@ -205,7 +186,8 @@ fn advice(error: &larder_client::Error) -> Option<&'static str> {
         "NOPERM" => "The user needs: ~* +cache.invalidate +cache.feed +time +get +set +del +select",
         "DENIED" => "Check --tls and --password",
         "MOVED" => "Give a client port as --node, not a cluster port",
-        "ERR" if text.contains("unknown command") => "Give a Larder cluster whose upgrade to 0.3 or later is finished",
+        "ERR" if text.contains("unknown command") => "Give a Larder node as --node",
+        "ERR" if text.contains("syntax error") => "Use the program of the cluster's version",
         "ERR" if text.contains("DB index") => "Check --database",
         _ => return None,
     })

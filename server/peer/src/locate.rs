@@ -4,7 +4,7 @@
 //! hello, with a fixed question as its nonce  ->
 //!                                            <-  hello               a peer port
 //!                                            <-  -PEERPORT 16379     a client port, before TLS and authentication
-//!                                            <-  any other error     a client port in protected mode, or of 0.2
+//!                                            <-  any other error     a client port in protected mode
 //! ```
 //! The answer is not authenticated. It only says where to try the handshake, on the same host.
 

@@ -7,7 +7,7 @@ import { createHash } from 'node:crypto';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { deserialize, serialize } from 'node:v8';
-import { Connection, LEASE_MS_MAX, STALE_MS_MAX, TAGS_MAX, milliseconds, warn, within } from '../connection.js';
+import { Connection, LEASE_MS_MAX, STALE_MS_MAX, milliseconds, warn, within } from '../connection.js';
 import { Inputs } from '../inputs.js';
 import { cut } from '../tags.js';
 import { Lease } from './lease.js';
@@ -18,7 +18,7 @@ import { Lease } from './lease.js';
  * @typedef {object} Entry
  * @property {any} value
  * @property {api.CacheControl} [cacheControl]
- * @property {string[]} tags A server before 0.4 knows only the first TAGS_MAX of them.
+ * @property {string[]} tags
  * @property {number} startedMs When its computation began.
  * @property {string[]} [lineages] What its readers inherit, in place of the lineage of its key.
  * @property {boolean} [isStale] Whether it was computed from a stale input.
@@ -199,13 +199,13 @@ export class Store {
   }
 
   /**
-   * Whether one of the tags that the server may not know for this entry was revalidated after it.
+   * Whether one of the tags that the server does not know for this entry was revalidated after it.
    * @param {Entry} entry
    * @param {string[]} tags
    */
   async #isRevalidated(entry, tags) {
-    const known = new Set(entry.tags.slice(0, TAGS_MAX));
-    const others = [...new Set([...entry.tags, ...tags])].filter((tag) => !known.has(tag));
+    const known = new Set(entry.tags);
+    const others = [...new Set(tags)].filter((tag) => !known.has(tag));
     const times = await (await this.connection()).values(others.map((tag) => this.#recordKey(tag)));
     return times.some((time) => time && Number(time.toString()) >= entry.startedMs);
   }

@@ -122,17 +122,15 @@ class LarderCache(RedisCache):
         return {}
 
     def _get_inputs(self, keys: list[Any], version: int | None) -> list[tuple[Any, Any]] | None:
-        """Reads keys with their lineages. Returns None if no computation needs these, or the server gives none."""
-        if not (keys and enclosing() and self._lookups.dialect.has_details):
+        """Reads keys with their lineages. Returns None if no computation needs these, or the user may not."""
+        if not (keys and enclosing()):
             return None
         names = [self.make_and_validate_key(key, version) for key in keys]
         try:
             replies = execute(self._cache.get_client(), (*counted("CACHE.MGET", names), "DETAILS"))
-        except redis.ResponseError as error:
-            if self._lookups.dialect.falls_back(error) or isinstance(error, redis.exceptions.NoPermissionError):
-                return None
-            raise
-        hits = {name: it for name, it in zip(names, map(Reply.of, replies), strict=True) if it.state == b"hit"}
+        except redis.exceptions.NoPermissionError:
+            return None
+        hits = {name: it for name, it in zip(names, map(Reply._make, replies), strict=True) if it.state == b"hit"}
         # CACHE.MGET is not atomic.
         values = execute(self._client, ("MGET", *names)) if len(names) > 1 else [it.value for it in hits.values()]
         found = []

@@ -29,7 +29,7 @@ from django.views.decorators import cache as decorators
 from .._commands import Command, Reply, Request
 from .._inputs import enclosing
 from .._leases import Leases
-from .._protocol import Call, Computation, Steps, release
+from .._protocol import Call, Computation, Steps, get, release
 from .._transactions import watched
 
 View = TypeVar("View", bound=Callable[..., Any])
@@ -123,16 +123,16 @@ class Page(Computation):
         The page's token is younger than the response. The list's token covers the time before: the list is stored with
         the page's tags, which fails if one has been invalidated. Its lineage then gives the page the older time.
         """
-        dialect, leased = self._leases.dialect, dataclasses.replace(self.call.request, expiry=request.expiry)
-        lease = yield from dialect.get(request.get(0))
+        leased = dataclasses.replace(self.call.request, expiry=request.expiry)
+        lease = yield from get(request.get(0))
         if lease.token is None and lease.value is not None:
             # The page has outlived its list. Django replaces it.
             yield ("DEL", request.key)
-            lease = yield from dialect.get(request.get(0))
+            lease = yield from get(request.get(0))
         self._token = None
         is_current = yield from self.store(leased, self.call.reply, names)
-        if is_current and lease.has_details and (self.tags or self.lineages):
-            lineage = (yield from dialect.get(("CACHE.GET", leased.key))).lineage
+        if is_current and (self.tags or self.lineages):
+            lineage = (yield from get(("CACHE.GET", leased.key))).lineage
             if is_current := lineage is not None:
                 self.lineages.add(lineage)
         if is_current:

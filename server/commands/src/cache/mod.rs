@@ -48,7 +48,7 @@ fn error(text: String) -> CommandError {
     CommandError::Other(format!("ERR {text}").into())
 }
 
-/// Refuses an option of version 0.4 in an older cluster. Clients fall back by the beginning, which 0.3 replies, too.
+/// Refuses an option in an entry that was logged before the option existed.
 fn require_lineage(level: FeatureLevel) -> Result<(), CommandError> {
     match level >= FeatureLevel::CACHE_LINEAGE {
         true => Ok(()),

@@ -15,7 +15,6 @@ use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome};
 use std::future::poll_fn;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 
 impl Router {

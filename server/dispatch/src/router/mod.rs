@@ -32,7 +32,6 @@ use larder_protocol::{ReplyBuffer, Slot};
 use larder_replication::partition::Partition;
 use larder_telemetry::Stats;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use tokio::sync::oneshot;
 
 /// Knows where partitions are led. It never moves a command to another partition: that is up to the coordinator.

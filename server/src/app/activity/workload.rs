@@ -13,7 +13,6 @@ type Reports = BTreeMap<NodeNo, Report>;
 
 pub(super) fn of_cluster(node: &Node, reports: &Reports) -> ClusterWorkload {
     let routes = node.cluster.routes();
-    // Nodes of version 0.2 report their memory, too, but with the stats for rebalancing.
     let used = node.cluster.all_stats().into_iter().map(|(no, stats)| (no, stats.used_bytes)).collect();
     let indexes = index_usage::list(node, &Vec::from_iter(reports.values().map(|report| &report.indexes)));
     ClusterWorkload { indexes, ..add_up(&routes.topology(), routes.is_single_partition(), reports, &used) }

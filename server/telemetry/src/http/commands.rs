@@ -12,7 +12,7 @@
 //! | `Larder-String-Offset` | the bytes that are left out at the beginning of these strings |
 //!
 //! The key browser sends `application/x-resp-OPERATION`; `app::console` lists the operations. Their bodies must never
-//! run as plain commands. Larder 0.3 refuses such a content type, whereas it would ignore a new header.
+//! run as plain commands.
 
 use super::access::{admits, decode_base64};
 use super::routes::Probe;

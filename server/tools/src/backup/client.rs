@@ -7,7 +7,6 @@ use crate::replies::{self, Command, Error, Reply, is_transient};
 use crate::{ExitError, failed, unreachable};
 use bytes::Bytes;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_client::Value;
 use larder_commands::cluster::larder::Status;
 use std::collections::BTreeMap;
@@ -26,7 +25,7 @@ pub struct ClusterClient {
     /// The members by their ids. The client reconnects only if there are several: a single node that comes back may
     /// have other data.
     members: Vec<(String, Server)>,
-    /// The explicitly set cluster-wide settings, used if CONFIG is disabled. `None` below their feature level.
+    /// The explicitly set cluster-wide settings, used if CONFIG is disabled. `None` if the status is not known.
     settings: Option<BTreeMap<String, String>>,
 }
 
@@ -44,7 +43,7 @@ impl ClusterClient {
             client.members.extend(address.map(|address| (node.id.clone(), server.at(address))));
         }
         client.endpoint.set_members(client.members.iter().map(|(id, at)| (at.address.clone(), id.clone())).collect());
-        client.settings = (status.level >= FeatureLevel::CLUSTER_SETTINGS.0).then(|| status.settings.values.clone());
+        client.settings = Some(status.settings.values.clone());
         // On the cluster port, a node serves only the keys that it leads.
         let setting = client.try_call(&[b"CONFIG", b"GET", b"cluster-enabled"]).await?.unwrap_or(Value::Null);
         if client.endpoint.instance().is_cluster()

@@ -1,6 +1,6 @@
 //! Reads the keys and functions of a cluster into an RDB file.
 //!
-//! The keys come from a snapshot. Where that is refused, as by version 0.2, they are scanned. A SCAN cursor is a slot
+//! The keys come from a snapshot. Where that is refused, as by an ACL, they are scanned. A SCAN cursor is a slot
 //! and a position in the order of the keys' hashes. That order is the same on all replicas, in single-partition and
 //! sharded mode. So a failed step is repeated from its cursor at any node, and no key is missed.
 

@@ -16,8 +16,6 @@ use std::io::{self, Read};
 
 /// Incremented when an older version would restore a backup incorrectly.
 const FORMAT: u32 = 2;
-/// The format of a backup without search indexes, which version 0.3 restores too.
-const FORMAT_WITHOUT_INDEXES: u32 = 1;
 /// The user `default` that has never been changed. It is left out, so that a restore does not remove a cluster's
 /// password.
 const UNCHANGED_DEFAULT: (&[u8], &[u8]) = (b"default", b"on nopass sanitize-payload ~* &* +@all");
@@ -62,9 +60,6 @@ impl Manifest {
             // CONFIG GET shows a policy even if none was chosen.
             let value = match setting.name {
                 name @ "maxmemory-policy" => status.settings.values.get(name).cloned().unwrap_or_default(),
-                "maxmemory-protect" if status.level < larder_base::feature_level::FeatureLevel::PROTECTED_KEYS.0 => {
-                    continue;
-                }
                 name => client.setting(name).await?,
             };
             if value != setting.default {
@@ -80,7 +75,7 @@ impl Manifest {
             None => {}
         }
         Ok(Self {
-            format: if indexes.is_empty() { FORMAT_WITHOUT_INDEXES } else { FORMAT },
+            format: FORMAT,
             indexes,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             created_ms: clock::unix_ms(),
@@ -115,7 +110,7 @@ impl Manifest {
         let Some(json) = manifest_of(file).map_err(|error| error.to_string())? else { return Ok(None) };
         let manifest: Self = serde_json::from_slice(&json).map_err(|error| format!("it is damaged: {error}"))?;
         let is_known = |name: &String| SETTINGS.iter().any(|setting| setting.name == name && is_cluster_wide(setting));
-        if !matches!(manifest.format, FORMAT | FORMAT_WITHOUT_INDEXES) || !manifest.settings.keys().all(is_known) {
+        if !(1..=FORMAT).contains(&manifest.format) || !manifest.settings.keys().all(is_known) {
             let version = manifest.version.escape_debug();
             return Err(format!("it was written by Larder {version}, and needs that version or a later one"));
         }

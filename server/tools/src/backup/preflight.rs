@@ -4,7 +4,6 @@ use super::client::ClusterClient;
 use super::manifest::own_user;
 use super::{Archive, dump};
 use crate::{ExitError, failed, indexes};
-use larder_base::feature_level::FeatureLevel;
 
 /// How a restore treats existing keys and functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,16 +43,8 @@ pub async fn check_target(client: &mut ClusterClient, archive: &Archive, existin
 
 /// Like [`check_target`], for search indexes in a cluster at feature level `level`. An existing index with the same
 /// definition as in the file is allowed, since applications create their indexes at startup.
-pub async fn check_indexes(
-    client: &mut ClusterClient,
-    archive: &Archive,
-    existing: Existing,
-    level: u8,
-) -> Result<(), ExitError> {
+pub async fn check_indexes(client: &mut ClusterClient, archive: &Archive, existing: Existing) -> Result<(), ExitError> {
     let (saved, databases) = (archive.manifest.indexes(), client.number_setting("databases").await?);
-    if !saved.all.is_empty() && level < FeatureLevel::SEARCH.0 {
-        return Err(failed("the file has search indexes, which need version 0.4 and `larder upgrade --finish`"));
-    }
     if let Some(index) = saved.all.iter().find(|index| u64::from(index.database) >= databases) {
         return Err(failed(format!(
             "the file has the search index {index}, and the cluster has {databases} databases"

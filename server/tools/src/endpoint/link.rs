@@ -38,8 +38,6 @@ pub struct Instance {
     pub node_id: String,
     /// The cluster's identity, if the server is a Larder node that answers LARDER CHANGES.
     pub identity: Option<Identity>,
-    /// Whether the server can return large values in slices.
-    pub has_slices: bool,
     /// Send time of the last request that the server answered.
     seen: Instant,
 }
@@ -128,7 +126,6 @@ impl Link {
             command!["CLUSTER", "MYID"],
             command!["CLIENT", "NO-TOUCH", "ON"],
             wire::read_request(&[]),
-            wire::fetch_request(&[]),
         ];
         let seen = Instant::now();
         let replies = transfer(&mut connection, &server.address, &greeting).await?;
@@ -145,8 +142,7 @@ impl Link {
         // Under `cluster-discovery no`, only INFO has the id.
         let node_id = info::field(&general, "node_id").unwrap_or(node_id);
         let identity = replies[4].as_ref().ok().map(|reply| wire::read_reply(reply, 0)).transpose()?.map(|read| read.0);
-        let instance =
-            Instance { server, general, replication, node_id, identity, has_slices: replies[5].is_ok(), seen };
+        let instance = Instance { server, general, replication, node_id, identity, seen };
         Ok(Self { instance, connection })
     }
 

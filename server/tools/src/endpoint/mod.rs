@@ -145,9 +145,7 @@ impl Endpoint {
     pub async fn pin(&mut self) -> Result<Identity> {
         let identity = if self.is_larder() {
             let reply = self.call(&wire::read_request(&[])).await.map_err(|error| match error {
-                Error::Fatal(reason) => Error::Fatal(format!(
-                    "{reason}. A source needs Larder 0.4 with its upgrade finished, and a user who may read all keys"
-                )),
+                Error::Fatal(reason) => Error::Fatal(format!("{reason}. A source needs a user who may read all keys")),
                 error => error,
             })?;
             wire::read_reply(&reply, 0)?.0

@@ -96,7 +96,7 @@ impl Store for Endpoint {
         if self.instance().identity.is_none() {
             return self.dump(keys).await;
         }
-        self.read_items(keys, self.instance().has_slices).await
+        self.read_items(keys, true).await
     }
 
     async fn read_large(&mut self, key: &Key, follows: bool) -> Result<(Read, Option<Base>)> {

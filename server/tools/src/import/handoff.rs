@@ -8,7 +8,7 @@ use larder_client::{Address, Connection, Error};
 use larder_commands::cluster::larder::Status;
 use std::time::{Duration, Instant};
 
-/// Requests a notification before shutdown. Older nodes do not support it.
+/// Requests a notification before shutdown.
 const HANDOFF_OPT_IN: [&[u8]; 5] = [b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"];
 /// Maximum wait for some node of the cluster to accept a connection.
 const TIMEOUT: Duration = Duration::from_secs(60);

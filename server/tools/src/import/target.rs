@@ -144,7 +144,7 @@ pub(super) fn is_transient(reason: &str) -> bool {
 pub(super) async fn connect(server: &Server) -> Result<Connection, Error> {
     let mut connection = server.connect().await?;
     match connection.call(&[&b"CLIENT"[..], b"PIPELINE-ORDER", b"PER-KEY"]).await {
-        // Earlier versions do not know the command, and keep only this order anyway.
+        // A user who may not send the command gets a slower load.
         Ok(_) | Err(Error::Reply(_)) => Ok(connection),
         Err(error) => Err(error),
     }

@@ -2,7 +2,6 @@
 
 use super::{Remote, Status};
 use crate::{ExitError, Failure, Outcome, failed, say};
-use larder_base::feature_level::FeatureLevel;
 use larder_engine::node::check::{PartitionCheck, ReplicaState};
 use serde_json::json;
 
@@ -15,9 +14,6 @@ fn lacks_majority(status: &Status, partition: usize) -> bool {
 /// Compares the replicas of each partition in turn. A partition that cannot be compared does not stop the check.
 pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     let status = remote.status().await?;
-    if let Some(upgrade) = status.upgrade().filter(|_| status.level < FeatureLevel::REPLICA_CHECK.0) {
-        return Err(failed(format!("replicas can be compared once the upgrade is finished; {upgrade}")));
-    }
     if status.partitions.is_empty() {
         return Err(failed(format!("{} has not joined a cluster yet", remote.address)));
     }

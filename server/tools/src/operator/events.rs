@@ -10,12 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 async fn fetch(remote: &mut Remote) -> Result<Events, ExitError> {
-    let text = remote.call(&["LARDER", "EVENTS", "JSON"]).await.map_err(|error| {
-        match error.reason.starts_with("unknown subcommand") {
-            true => failed(format!("{} runs an older version, which has no event log", remote.address)),
-            false => error,
-        }
-    })?;
+    let text = remote.call(&["LARDER", "EVENTS", "JSON"]).await?;
     serde_json::from_str(&text).map_err(|error| failed(format!("{}: {error}", remote.address)))
 }
 

@@ -58,12 +58,7 @@ pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> 
     let (origin, scope) = (origin_of(matches, url)?, scope_of(matches, url)?);
     let name = matches.get_one::<String>("name").cloned().unwrap_or_else(|| origin.server.address.to_string());
     let mut connection = remote.connect().await.map_err(|error| remote.explain(error))?;
-    connection.call(&[b"LARDER", b"CHANGES", b"READ"]).await.map_err(|error| match error {
-        larder_client::Error::Reply(text) if text.starts_with("ERR unknown subcommand") => {
-            failed(format!("{} has no change feed: upgrade the cluster to version 0.4", remote.address))
-        }
-        error => remote.explain(error),
-    })?;
+    connection.call(&[b"LARDER", b"CHANGES", b"READ"]).await.map_err(|error| remote.explain(error))?;
     let holders = connection.call(&[b"PUBSUB", b"NUMSUB", HOLDING.as_bytes(), RELEASING.as_bytes()]).await;
     if matches!(&holders, Err(larder_client::Error::Reply(text)) if text.starts_with("NOPERM")) {
         return Err(failed("the user needs +pubsub|numsub, by which a running import is detected"));
@@ -75,8 +70,8 @@ pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> 
     let mut source = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
     source.view = View { has_true_times: true, omits_unprotected: matches.get_flag("protected-only") };
     let (claim, target) = (claim_of(&mut source, scope.clone(), matches).await?, Endpoint::connect(origin).await?);
-    if source.view.omits_unprotected && !(source.instance().has_slices && has_protection(&mut source).await) {
-        return Err(failed("--protected-only needs maxmemory-protect or blessed keys, and a finished upgrade to 0.5"));
+    if source.view.omits_unprotected && !has_protection(&mut source).await {
+        return Err(failed("--protected-only needs maxmemory-protect or blessed keys"));
     }
     if let Some(only) = scope.database.filter(|_| !matches.contains_id("database")) {
         check_database(&mut source, only, &format!(", or confirm with --database {only}")).await?;

@@ -326,10 +326,7 @@ async fn upgrade(remote: &mut Remote, finish: bool) -> Outcome {
     }
     let status = remote.status().await?;
     if status.level == 0 {
-        return Err(failed(format!(
-            "{} runs an older version, or has not joined a cluster yet: ask another node",
-            remote.address
-        )));
+        return Err(failed(format!("{} has not joined a cluster yet: ask another node", remote.address)));
     }
     let text = status.upgrade().unwrap_or_else(|| "no upgrade is under way".to_owned());
     match remote.json {
@@ -381,7 +378,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
     if node.state == "left" {
         return Err(failed(format!("{} is drained already and may be stopped", short(&node))));
     }
-    // Ignore errors: nodes of earlier versions do not know LARDER PLAN.
+    // The plan only gives notes. If the drain is impossible, its refusal says why.
     let planned = remote.call(&["LARDER", "PLAN", "DRAIN", &node.id, "JSON"]).await;
     let planned = planned.ok().and_then(|text| serde_json::from_str::<Plan>(&text).ok()).unwrap_or_default();
     planned.notes.iter().for_each(|note| drop(writeln!(std::io::stderr(), "note: {note}")));

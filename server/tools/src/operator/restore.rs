@@ -35,7 +35,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     }
     let status = remote.status().await.map_err(unchanged)?;
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await.map_err(unchanged)?;
-    check_indexes(&mut client, &archive, existing, status.level).await.map_err(unchanged)?;
+    check_indexes(&mut client, &archive, existing).await.map_err(unchanged)?;
     check_target(&mut client, &archive, existing).await.map_err(unchanged)?;
     let keeps_access = matches.get_flag("keep-access");
     let skipped = match keeps_access {

@@ -25,7 +25,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(5);
 #[derive(Serialize)]
 pub(super) struct Standby {
     source: String,
-    /// `None` before the first scan has ended, and for a mirror of version 0.4.
+    /// `None` before the first scan has ended.
     lag_ms: Option<u64>,
     is_mirror_running: bool,
     /// Which keys the standby lacks regardless of lag.

@@ -30,7 +30,7 @@ const INDEXES_SHOWN: usize = 8;
 /// The cluster, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Missing, like `totals`, from versions before 0.3, and if the other nodes were not asked.
+    /// Missing, like `totals`, if the other nodes were not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
     /// The workload of all nodes that report it.
@@ -38,9 +38,7 @@ pub struct Status {
     pub totals: Option<Workload>,
     /// Version of the placement.
     pub epoch: u64,
-    /// The feature level of the cluster. 0 if the node that answers does not know it, or runs version 0.1, which does
-    /// not report it.
-    #[serde(default)]
+    /// The feature level of the cluster. 0 if the node that answers does not know it.
     pub level: u8,
     /// Whether the cluster is in single-partition mode.
     #[serde(default)]
@@ -59,13 +57,13 @@ pub struct Status {
     /// The cross-slot commands of the last day. Missing if the other nodes were not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub several_slots: Option<SeveralSlots>,
-    /// The distributed transactions of all nodes. Missing from versions before 0.3, and if the others were not asked.
+    /// The distributed transactions of all nodes. Missing if the others were not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transactions: Option<Transactions>,
     /// What the databases with a limit or a policy of their own use on the node that answers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub databases: Vec<DatabaseMemory>,
-    /// The setting `replicas`. 0 if it is not known, as before version 0.5.
+    /// The setting `replicas`. 0 if it is not known.
     #[serde(default)]
     pub replicas: u8,
     /// The id of the node that answers.
@@ -154,8 +152,7 @@ pub struct NodeStatus {
     pub id: String,
     /// joining, up, draining, down or left.
     pub state: String,
-    /// The version of its program. Empty from version 0.1, which does not report it.
-    #[serde(default)]
+    /// The version of its program.
     pub version: String,
     /// Its zone, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]

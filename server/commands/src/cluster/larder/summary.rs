@@ -79,7 +79,7 @@ impl Status {
             () => "",
         };
         writeln!(f, "{state}: {summary}{rebalancing}{keys}")?;
-        // A node of an earlier version has no totals, nor has one that is joining.
+        // A node that is joining has no totals.
         if let Some(totals) = self.totals.filter(|totals| *totals != Workload::default()) {
             let [keys, memory, commands, hits] = cells(&totals);
             let reachable = || self.nodes.iter().filter(|node| node.connected);

@@ -199,7 +199,7 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
         let is_above = budget.lower_ceiling();
         assert_eq!(is_above, used + reserve - reserve / 4 > limit, "{used}");
         assert_eq!(budget.shortfall_bytes(), if is_above { reserve / 4 } else { used + reserve - limit });
-        assert!(free_bytes(budget) >= (reserve / 4 * 3) as u64);
+        assert!(free_bytes(&budget) >= (reserve / 4 * 3) as u64);
         if !is_above {
             break;
         }
@@ -207,7 +207,7 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
     // The same limit again changes nothing, and without eviction it holds at once.
     partition.footprint.set(1, 2 * limit);
     budget.set_limit_bytes(limit);
-    assert_eq!(free_bytes(budget), 0);
+    assert_eq!(free_bytes(&budget), 0);
     budget.set_evicts(false);
     budget.set_limit_bytes(limit / 2);
     assert!(!budget.has(0) && !budget.lower_ceiling());
@@ -219,12 +219,12 @@ fn fragmentation_is_evicted_for_as_a_surplus_one_step_at_a_time() {
     let measure = |times| (0..times).for_each(|_| assert!(budget.record_resident_bytes(300 * MIB)));
     for step in 1..=3 {
         measure(20);
-        assert_eq!((budget.surplus_bytes(), free_bytes(budget) as usize), (4 * MIB, 8 * MIB), "step {step}");
+        assert_eq!((budget.surplus_bytes(), free_bytes(&budget) as usize), (4 * MIB, 8 * MIB), "step {step}");
         partition.footprint.set(1, (248 - 4 * step) * MIB);
         assert!(!budget.lower_ceiling());
     }
     measure(100);
-    assert_eq!((budget.surplus_bytes(), free_bytes(budget)), (4 * MIB, 0), "writes wait if eviction stalls");
+    assert_eq!((budget.surplus_bytes(), free_bytes(&budget)), (4 * MIB, 0), "writes wait if eviction stalls");
 }
 
 #[test]

@@ -6,7 +6,6 @@
 //! working memory: beyond its allowance the log is compacted, and the replica gets a snapshot.
 
 use super::{Group, ReplicaProgress};
-use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;

@@ -42,9 +42,6 @@ async function send(commands, { database = 0, stringBytes, stringOffset, operati
   if (answer.ok) {
     return decodeReplies(data);
   }
-  if (answer.status === 415) {
-    throw new Error('This request has reached a node of an older version. Try again, or reload the page.');
-  }
   const reason = readable(data.trim()) || `HTTP status ${answer.status}`;
   if (answer.status === 403 && login !== null) {
     // The password has changed, or the user is disabled.
