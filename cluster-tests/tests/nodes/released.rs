@@ -134,6 +134,12 @@ fn a_data_directory_of_version_0_4_opens() {
     open_data_directory("0.4.0");
 }
 
+/// Its indexes were altered, and its node had a replica port.
+#[test]
+fn a_data_directory_of_version_0_5_opens() {
+    open_data_directory("0.5.0");
+}
+
 #[test]
 fn a_backup_of_version_0_3_is_restored() {
     restore_backup("0.3.0");
@@ -143,6 +149,11 @@ fn a_backup_of_version_0_3_is_restored() {
 #[test]
 fn a_backup_of_version_0_4_is_restored() {
     restore_backup("0.4.0");
+}
+
+#[test]
+fn a_backup_of_version_0_5_is_restored() {
+    restore_backup("0.5.0");
 }
 
 /// `backup-replies.txt` has what that version answered after it had restored the backup.

@@ -71,8 +71,10 @@ fn messages_of_groups() {
             // The other kinds are read by the replicas that receive them; for parts of snapshots, see the next test.
             _ => continue,
         }
-        reader.end().unwrap();
-        assert_eq!(again, body, "what is read is written alike: kind {kind}");
+        // From 0.5.0 on, a log index and a memory report follow the entries.
+        let trailer = if kind == 1 { reader.0.len() } else { 0 };
+        assert!(trailer == 0 || trailer > size_of::<u64>() && reader.0[size_of::<u64>()] <= 1, "{trailer}");
+        assert_eq!(again, body[..body.len() - trailer], "what is read is written alike: kind {kind}");
     }
     assert_eq!(
         seen.keys().copied().collect::<Vec<_>>(),
@@ -105,6 +107,7 @@ fn snapshot_parts() {
 fn snapshots_load_whole() {
     assert_eq!(load_snapshots("0.3.0"), (22, vec!["saved:flagged", "saved:page"]));
     assert_eq!(load_snapshots("0.4.0"), (22, vec!["saved:blessed", "saved:flagged", "saved:page"]));
+    assert_eq!(load_snapshots("0.5.0"), (21, vec!["saved:blessed", "saved:flagged", "saved:page"]));
 }
 
 /// Returns the number of items, and the known keys that have an annotation or a blessing.
@@ -136,7 +139,7 @@ fn load_snapshots(version: &str) -> (usize, Vec<&'static str>) {
 #[test]
 fn bus_requests() {
     let mut kinds = BTreeSet::new();
-    for frame in ["0.3.0", "0.4.0"].into_iter().flat_map(|version| requests(version, service::MESSAGES)) {
+    for frame in ["0.3.0", "0.4.0", "0.5.0"].into_iter().flat_map(|version| requests(version, service::MESSAGES)) {
         let request = PeerRequest::decode(frame.body.clone()).unwrap();
         assert_eq!(request.encode(), frame.body);
         if let PeerRequest::Batch(batch) = request {

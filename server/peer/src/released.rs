@@ -11,11 +11,12 @@ pub struct Frame {
 }
 
 /// Each released version, and what it sent.
-const RECORDINGS: [(&str, &[u8]); 4] = [
+const RECORDINGS: [(&str, &[u8]); 5] = [
     ("0.1.0", include_bytes!("../../tests/released/0.1.0/frames.bin")),
     ("0.2.0", include_bytes!("../../tests/released/0.2.0/frames.bin")),
     ("0.3.0", include_bytes!("../../tests/released/0.3.0/frames.bin")),
     ("0.4.0", include_bytes!("../../tests/released/0.4.0/frames.bin")),
+    ("0.5.0", include_bytes!("../../tests/released/0.5.0/frames.bin")),
 ];
 
 /// The frames of all released versions.
