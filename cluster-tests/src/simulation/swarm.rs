@@ -269,13 +269,8 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         "the bounds of this scenario leave no room for keys that move, or for another client that fills the memory",
     ),
     (
-        faults(DELAYS).union(faults(&[Fault::Cordon])),
-        features(&[Feature::PreviousLevel]),
-        "the last release neither avoids nodes nor announces a lost majority",
-    ),
-    (
         faults(&[Fault::PlannedChanges]),
-        features(&[Feature::PreviousLevel, Feature::Migrations, Feature::MemoryLimit, Feature::EarlyRepair]),
+        features(&[Feature::Migrations, Feature::MemoryLimit, Feature::EarlyRepair]),
         "this scenario checks that only its own changes move slots, and that no command fails",
     ),
     (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),

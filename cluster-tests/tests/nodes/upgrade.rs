@@ -271,13 +271,13 @@ fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
         check_tags(&cluster, step + 1);
         check_leases(&cluster, node);
         assert_eq!(contents(&mut client), before, "after step {step}");
-        assert!(has_groups(&cluster[node]) && cluster[node].status()["level"] == 4, "after step {step}");
+        assert!(has_groups(&cluster[node]) && cluster[node].status()["level"] == 5, "after step {step}");
     }
     assert!(cluster[0].status()["transactions"]["committed"].as_u64() > Some(0), "transfers span partitions");
     let (done, text) = upgrade_at(&cluster[0], &[]);
     assert!(done && text.contains("all nodes are upgraded"), "{text}");
     let (done, text) = upgrade_at(&cluster[0], &["--finish"]);
-    assert!(done && text.contains("level 5: no upgrade is under way"), "{text}");
+    assert!(done && text.contains("level 6: no upgrade is under way"), "{text}");
     work_at(cluster.addresses());
     transfers.verify(&mut cluster[3].connect().unwrap());
     check_tags(&cluster, TAGS - 1);

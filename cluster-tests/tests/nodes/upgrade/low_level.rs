@@ -1,4 +1,4 @@
-//! Clusters below feature level 4: version 0.4 runs one on the recorded data directory of 0.2.
+//! Clusters below feature level 5: version 0.5 runs one on the recorded data directory of 0.2.
 
 use super::{LIMIT, LOG, earlier, upgrade_at};
 use cluster_tests::process::{Node, NodeOptions, NodeSite, free_ports, wait_until};
@@ -18,8 +18,8 @@ fn options(join: Option<&Node>, place: NodeSite) -> NodeOptions {
     NodeOptions { join: join.map(Node::peer_address).into_iter().collect(), flags, place }
 }
 
-/// Three nodes of version 0.4 at level 3, to which that version raises older files.
-pub fn at_third_level(directory: &Path, earlier: &Path) -> [Node; 3] {
+/// Three nodes of version 0.5 at level 4, to which that version raises older files.
+pub fn at_fourth_level(directory: &Path, earlier: &Path) -> [Node; 3] {
     let (released, data) =
         (Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released"), directory.join("data"));
     fs::create_dir(&data).unwrap();
@@ -33,7 +33,7 @@ pub fn at_third_level(directory: &Path, earlier: &Path) -> [Node; 3] {
         ["node-2", "node-3"].map(|name| Node::start(name, directory, options(Some(&first), site(None))));
     let mut nodes = [first, second, third];
     nodes.iter_mut().for_each(|node| _ = node.wait_ready(LIMIT));
-    assert_eq!(nodes[0].status()["level"], 3);
+    assert_eq!(nodes[0].status()["level"], 4);
     nodes
 }
 
@@ -49,15 +49,15 @@ fn assert_refuses(node: &mut Node) {
 
 fn assert_serves(node: &mut Node) {
     node.wait_ready(LIMIT);
-    assert_eq!(node.status()["level"], 4);
+    assert_eq!(node.status()["level"], 5);
     let mut client = node.connect().unwrap();
     assert_eq!(client.words("GET text").unwrap().text(), "hello world");
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 49);
 }
 
-/// Registers a member of version 0.3 that never runs, and returns the reply.
-fn register_third_version(at: &Node, name: u8) -> String {
-    let (name, incarnation, version) = (NodeName([name; 20]), Incarnation(1), "0.3.0".to_owned());
+/// Registers a member of version 0.4 that never runs, and returns the reply.
+fn register_fourth_version(at: &Node, name: u8) -> String {
+    let (name, incarnation, version) = (NodeName([name; 20]), Incarnation(1), "0.4.0".to_owned());
     let address = |port| HostPort { host: "127.0.0.1".into(), port };
     let [client, cluster_address, peer] = [(); 3].map(|()| address(free_ports(1)[0]));
     let cluster = String::new();
@@ -96,7 +96,7 @@ fn register_third_version(at: &Node, name: u8) -> String {
 fn no_node_joins_a_running_cluster_until_its_upgrade_is_finished() {
     let Some(earlier) = earlier() else { return };
     let directory = tempfile::tempdir().unwrap();
-    let [first, _second, mut third] = at_third_level(directory.path(), &earlier);
+    let [first, _second, mut third] = at_fourth_level(directory.path(), &earlier);
     let mut new = Node::start("node-4", directory.path(), options(Some(&first), NodeSite::default()));
     assert_refuses(&mut new);
     third.stop(LIMIT);
@@ -104,12 +104,12 @@ fn no_node_joins_a_running_cluster_until_its_upgrade_is_finished() {
     assert_refuses(&mut third);
     let seen = first.status();
     let versions: Vec<_> = seen["nodes"].as_array().unwrap().iter().map(|node| &node["version"]).collect();
-    assert_eq!(versions, ["0.4.0"; 3], "neither has registered");
-    assert_eq!(seen["level"], 3);
+    assert_eq!(versions, ["0.5.0"; 3], "neither has registered");
+    assert_eq!(seen["level"], 4);
 
-    // The files of the third node stay at level 3.
+    // The files of the third node stay at level 4.
     let (done, text) = upgrade_at(&first, &["--finish"]);
-    assert!(done && text.contains("level 4: no upgrade is under way"), "{text}");
+    assert!(done && text.contains("level 5: no upgrade is under way"), "{text}");
     for node in [&mut third, &mut new] {
         node.start_again();
         assert_serves(node);
@@ -119,11 +119,11 @@ fn no_node_joins_a_running_cluster_until_its_upgrade_is_finished() {
 #[test]
 fn after_a_full_stop_the_level_rises_without_absent_members() {
     let Some(earlier) = earlier() else { return };
-    for has_third_version in [false, true] {
+    for has_fourth_version in [false, true] {
         let directory = tempfile::tempdir().unwrap();
-        let mut nodes = at_third_level(directory.path(), &earlier);
-        if has_third_version {
-            assert!(register_third_version(&nodes[0], 1).contains("Registered"));
+        let mut nodes = at_fourth_level(directory.path(), &earlier);
+        if has_fourth_version {
+            assert!(register_fourth_version(&nodes[0], 1).contains("Registered"));
         }
         nodes.iter().for_each(|node| node.signal(Signal::TERM));
         nodes.iter_mut().for_each(|node| _ = node.wait_exit(LIMIT));
@@ -131,10 +131,10 @@ fn after_a_full_stop_the_level_rises_without_absent_members() {
         wait_until("two nodes raise the level", LIMIT, || {
             let mut client = nodes[0].connect().map_err(|error| error.to_string())?;
             let text = client.words("LARDER STATUS JSON").map_err(|error| error.to_string())?.text();
-            if text.contains(r#""level":4"#) { Ok(()) } else { Err(text) }
+            if text.contains(r#""level":5"#) { Ok(()) } else { Err(text) }
         });
-        assert!(register_third_version(&nodes[0], 2).contains("start a later version"));
-        // Version 0.4 can still come back.
+        assert!(register_fourth_version(&nodes[0], 2).contains("start a later version"));
+        // Version 0.5 can still come back.
         restart(&mut nodes[2], Some(&earlier));
         nodes.iter_mut().for_each(assert_serves);
     }

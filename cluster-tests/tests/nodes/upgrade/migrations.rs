@@ -1,6 +1,6 @@
 //! Files that the last release has left in the middle of a migration.
 
-use super::low_level::{at_third_level, restart};
+use super::low_level::{at_fourth_level, restart};
 use super::{LIMIT, LOG, earlier, restart_all};
 use cluster_tests::process::{Cluster, Node, NodeSite, Value, wait_until};
 use rustix::process::Signal;
@@ -49,12 +49,12 @@ fn files_open_after_a_crash_in_the_middle_of_a_migration() {
     }
 }
 
-/// At this level, keys migrate with the log entries of version 0.3.
+/// At this level, keys migrate with the log entries of version 0.4.
 #[test]
-fn they_also_open_at_the_third_level() {
+fn they_also_open_at_the_fourth_level() {
     let Some(earlier) = earlier() else { return };
     let directory = tempfile::tempdir().unwrap();
-    let mut nodes = at_third_level(directory.path(), &earlier);
+    let mut nodes = at_fourth_level(directory.path(), &earlier);
     nodes[0].wait_reply("LARDER KEYS SPREAD", "OK");
     begin_migration(&nodes[0]);
     nodes.iter().for_each(|node| node.signal(Signal::KILL));
