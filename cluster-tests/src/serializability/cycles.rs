@@ -46,11 +46,13 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
     }
     earlier(history, &happened, &mut add);
     for (number, transaction) in history.iter().enumerate().filter(|(number, _)| happened[*number]) {
-        let has_written = |one: &Transaction| {
-            one.outcome == TransactionOutcome::Done && one.steps.iter().any(|step| matches!(step, Step::Append { .. }))
+        let writes = |one: &Transaction| one.steps.iter().any(|step| matches!(step, Step::Append { .. }));
+        let precedes = |before: &usize| match &history[*before] {
+            earlier if earlier.outcome == TransactionOutcome::Done => transaction.is_ordered || writes(earlier),
+            earlier => transaction.is_ordered && happened[*before] && writes(earlier) && writes(transaction),
         };
-        let writers = (number - transaction.follows..number).filter(|before| has_written(&history[*before]));
-        writers.for_each(|before| add(before, number, Dependency::Pipelined));
+        let pipeline = number - transaction.follows..number;
+        pipeline.filter(precedes).for_each(|before| add(before, number, Dependency::Pipelined));
     }
     let Some(cycle) = shortest(&edges) else { return Ok(()) };
     let mut text = String::from("transactions that have no order:");

@@ -56,6 +56,8 @@ pub struct Transaction {
     pub returned_ns: u64,
     /// How many of the transactions before it in the history were sent in its pipeline, if it must follow their writes.
     pub follows: usize,
+    /// Whether it must also follow their reads and, if it writes, those of their writes whose outcome is unknown.
+    pub is_ordered: bool,
 }
 
 impl fmt::Display for Transaction {

@@ -27,7 +27,15 @@ fn transaction(line: &str) -> Transaction {
         }
     }
     let ns = |text: &str| text.parse::<u64>().unwrap();
-    Transaction { client, steps, outcome, invoked_ns: ns(invoked), returned_ns: ns(returned), follows: 0 }
+    Transaction {
+        client,
+        steps,
+        outcome,
+        invoked_ns: ns(invoked),
+        returned_ns: ns(returned),
+        follows: 0,
+        is_ordered: false,
+    }
 }
 
 #[test]
@@ -53,6 +61,20 @@ fn a_write_must_not_overtake_the_earlier_ones_of_its_pipeline() {
     check(&all).unwrap();
     all[1].follows = 1;
     assert!(check(&all).unwrap_err().contains("in the same pipeline"));
+}
+
+#[test]
+fn in_an_ordered_pipeline_nothing_overtakes_a_read_and_no_write_an_uncertain_one() {
+    for text in [
+        "a 0-9 x=1; a 0-9 y=; b 1-2 y+2; b 3-4 x+1; c 10-11 x=1 y=2",
+        "a 0-9 x+1 ?; a 0-9 y+2; b 1-2 x= y=2; c 10-11 x=1 y=2",
+    ] {
+        let mut all = history(text);
+        all[1].follows = 1;
+        check(&all).unwrap();
+        all[1].is_ordered = true;
+        assert!(check(&all).unwrap_err().contains("in the same pipeline"), "{text}");
+    }
 }
 
 #[test]
@@ -139,6 +161,7 @@ fn observed() -> impl Strategy<Value = Vec<Transaction>> {
             let steps = steps.collect();
             history.push(Transaction {
                 follows: 0,
+                is_ordered: false,
                 client,
                 steps,
                 outcome: TransactionOutcome::Done,
@@ -150,6 +173,7 @@ fn observed() -> impl Strategy<Value = Vec<Transaction>> {
         let steps = KEYS.into_iter().zip(lists).map(read).collect();
         history.push(Transaction {
             follows: 0,
+            is_ordered: false,
             client: 99,
             steps,
             outcome: TransactionOutcome::Done,

@@ -268,6 +268,11 @@ impl Cluster {
         (0..machines.len()).filter(|index| machines[*index].pid.is_none() && !machines[*index].gone).collect()
     }
 
+    /// Whether all commands of a pipeline keep their order by default.
+    pub fn orders_pipelines(&self) -> bool {
+        self.settings.level >= FeatureLevel::CONNECTION_ORDER
+    }
+
     pub fn machine_count(&self) -> usize {
         self.machines.lock().len()
     }

@@ -90,8 +90,8 @@ impl<'a> Client<'a> {
     async fn turn(&mut self, stream: &mut Stream) {
         let count = 1 + stream.below(STEPS_MAX);
         let mut steps: Vec<Step> = (0..count).map(|_| self.draw_step(stream)).collect();
-        let form = match stream.below(11) {
-            10 => return self.pipeline(stream).await,
+        let form = match stream.below(12) {
+            10.. => return self.pipeline(stream).await,
             0 => {
                 steps = keys().filter(|key| is_text(key)).map(|key| Step::Read { key, list: None }).collect();
                 Form::Mget
@@ -111,19 +111,19 @@ impl<'a> Client<'a> {
         self.execute(&mut steps, form).await;
     }
 
-    /// Sends appends and small transactions at once.
+    /// Sends appends, reads and small transactions at once.
     async fn pipeline(&mut self, stream: &mut Stream) {
-        let mut all = Vec::new();
+        // Of four commands, this many are reads.
+        let (reads, mut all) = ([0, 0, 1, 3, 4][stream.below(5) as usize], Vec::new());
         for _ in 0..PIPELINE_LENGTH {
-            let (kind, mut key) = (stream.below(8), draw_key(stream));
-            // Most are pushes, which keep their order.
-            while kind > 1 && is_text(&key) {
-                key = draw_key(stream);
-            }
-            let append = Step::Append { key, element: self.next_element(), length: None };
+            let (kind, key) = (stream.below(8), draw_key(stream));
+            let step = match stream.below(4) < reads {
+                true => Step::Read { key, list: None },
+                false => Step::Append { key, element: self.next_element(), length: None },
+            };
             all.push(match kind {
-                0 => (vec![append, self.draw_step(stream)], Form::Multi { watched: 0 }),
-                _ => (vec![append], Form::Plain),
+                0 => (vec![step, self.draw_step(stream)], Form::Multi { watched: 0 }),
+                _ => (vec![step], Form::Plain),
             });
         }
         stream.until_burst().await;
@@ -181,10 +181,12 @@ impl<'a> Client<'a> {
             answered += request.len();
             let reply = replies.as_ref().and_then(|replies| replies.get(answered - 1));
             let outcome = record_replies(&mut steps[form.watched()..], form, reply);
-            // By default, only strings may overtake.
-            let follows = if form == Form::Plain && is_text(steps[0].key()) { 0 } else { done.len() };
+            // Until the upgrade is finished, reads and strings may overtake.
+            let is_ordered = self.cluster.orders_pipelines();
+            let is_push = |step: &Step| matches!(step, Step::Append { key, .. } if !is_text(key));
+            let follows = if is_ordered || form != Form::Plain || is_push(&steps[0]) { done.len() } else { 0 };
             self.cluster.network.judge.note(|| format!("client {client} has sent {form:?}"));
-            done.push(Transaction { client, steps, outcome, invoked_ns, returned_ns, follows });
+            done.push(Transaction { client, steps, outcome, invoked_ns, returned_ns, follows, is_ordered });
         }
         done.iter().for_each(|transaction| self.cluster.record_transaction(transaction.clone()));
         done

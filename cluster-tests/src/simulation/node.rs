@@ -10,6 +10,7 @@ use super::network::Network;
 use super::port;
 use super::runtime::{Pid, Sim, boot_ns, current, env, ms, sleep, spawn, spawn_on};
 use bytes::Bytes;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::HostPort;
@@ -70,6 +71,8 @@ pub struct Identity {
 /// The settings that all nodes of a run start with.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeSettings {
+    /// The feature level whose defaults apply.
+    pub level: FeatureLevel,
     /// Memory limit in bytes; 0 means none.
     pub memory_bytes: usize,
     /// Eviction policy.
@@ -233,6 +236,7 @@ impl Node {
         }
         let port: Arc<dyn NodePort> =
             Arc::new(port::of(Arc::clone(&member), Arc::downgrade(network), Arc::clone(&stats)));
+        port.settings().adopt_level(settings.level);
         // The documents are few, so only tiny slices divide a search.
         _ = port.clients().searches.slice_cost.set(SEARCH_SLICE_COST);
         if settings.cuts_replies {

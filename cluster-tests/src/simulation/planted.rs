@@ -126,6 +126,7 @@ pub const COMMON: &[Row] = &[
     (Bug::AnticipatedKeysAreNotLocked, &[LowLoad], &[NodeOutage]),
     (Bug::EarlierReadsAreNotValidated, &[LowLoad], &[NodeOutage]),
     (Bug::PushOvertakes, &[Sharded, Lists, LowLoad], &[]),
+    (Bug::StringOvertakes, &[Sharded, Lists, LowLoad], &[]),
     (Bug::UnsharedWritesOvertake, &[Sharded, Lists, LowLoad], &[]),
     (Bug::SnapshotDropsTransactions, &[Lists, LowLoad], &[PauseCoordinator, Crash]),
     (Bug::WatchIgnoresLocks, &[Sharded, Lists, LowLoad], &[]),

@@ -82,6 +82,7 @@ impl Shape {
         let (migrates, is_limited) = (self.has(Feature::Migrations), self.has(Feature::MemoryLimit));
         let partitions = usize::from(self.partitions) + if migrates { 12 } else { 0 };
         NodeSettings {
+            level: self.level(),
             memory_bytes: match is_limited {
                 true if self.factors.has_any(FULL_CACHES) => super::full_cache::LIMIT_BYTES,
                 true => MEMORY_BYTES.0 + MEMORY_BYTES.1 * partitions,

@@ -147,6 +147,8 @@ fn writes_on_many_partitions_take_few_log_entries() {
     ask(&mut client, &[format!("SADD large {members}"), "SADD small member1".into()]);
     // One by one, each of the 600 passes would take at least one entry.
     let cases = [
+        (each(&["SET string# a"]), 200),
+        (each(&["GET a#", "SET b# a"]), 300),
         (each(&["RPUSH list# a", "EXPIRE list# 1000"]), 200),
         (each(&["SADD set# a", "SCARD set#"]), 200),
         (each(&["SET job# a", "SADD queue #"]), 200),
@@ -291,15 +293,60 @@ fn assert_stored_before_announced([producer, worker]: &mut [Client; 2], name: &s
 
 #[test]
 fn a_job_is_stored_before_it_is_announced() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &["--keys", "spread"]);
     let mut clients = [0, 1].map(|node| cluster[node].connect().unwrap());
     assert_stored_before_announced(&mut clients, "list", "LPUSH # 1", "LLEN #");
     assert_stored_before_announced(&mut clients, "sorted", "ZADD # 1 a", "ZCARD #");
     assert_stored_before_announced(&mut clients, "script", "EVAL return(redis.call('INCR',KEYS[1])) 1 #", "EXISTS #");
-    assert_eq!(cluster[0].connect().unwrap().words("CONFIG SET pipeline-order strict").unwrap().text(), "OK");
     assert_stored_before_announced(&mut clients, "string", "INCR #", "EXISTS #");
+    assert_eq!(cluster[0].connect().unwrap().words("CONFIG SET pipeline-order queues").unwrap().text(), "OK");
+    assert_stored_before_announced(&mut clients, "queue", "LPUSH # 1", "LLEN #");
     for line in ["CONFIG SET pipeline-order per-key", "CLIENT PIPELINE-ORDER STRICT"] {
         assert_eq!(clients[0].words(line).unwrap().text(), "OK");
     }
     assert_stored_before_announced(&mut clients, "own", "INCR #", "EXISTS #");
+}
+
+/// One client raises counters in their order, and another reads them in the opposite one. On one Redis, no counter that
+/// is read later can be lower.
+#[test]
+fn pipelined_reads_and_writes_keep_their_order_on_five_nodes() {
+    let cluster = Cluster::start(5, &["--affinity-learning", "no"]);
+    for (count, raise, read) in [(2, "INCR #", "GET #"), (16, "INCR #", "GET #"), (8, "HINCRBY # n 1", "HVALS #")] {
+        let keys = Vec::from_iter((0..count).map(|at| format!("counter:{count}:{at}")));
+        let writes = Vec::from_iter(keys.iter().map(|key| raise.replace('#', key)));
+        let reads = Vec::from_iter(keys.iter().rev().map(|key| read.replace('#', key)));
+        let mut writer = cluster[0].connect().unwrap();
+        ask(&mut writer, &writes);
+        std::thread::scope(|scope| {
+            let writing = scope.spawn(|| (0..200).for_each(|_| _ = ask(&mut writer, &writes)));
+            let mut readers = [1, 3, 4].map(|node| cluster[node].connect().unwrap());
+            while !writing.is_finished() {
+                for reader in &mut readers {
+                    let values = ask(reader, &reads).into_iter().map(|reply| reply.last().unwrap().parse().unwrap());
+                    let values: Vec<u64> = values.collect();
+                    assert!(values.is_sorted(), "{reads:?}: {values:?}");
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn a_pipeline_of_reads_takes_few_requests_between_nodes() {
+    let cluster = Cluster::start(5, &[]);
+    let mut client = cluster[4].connect().unwrap();
+    ask(&mut client, &Vec::from_iter((0..300).map(|at| format!("HSET user:{at} name {at}"))));
+    let reads = Vec::from_iter((0..300).map(|at| format!("HVALS user:{at}")));
+    let batched = || {
+        let page = cluster[4].http("/metrics").unwrap().1;
+        page.lines().find_map(|line| line.strip_prefix("larder_distributed_reads_total ")?.parse::<u64>().ok()).unwrap()
+    };
+    wait_until("the reads are batched", LIMIT, || {
+        let before = batched();
+        for (at, reply) in ask(&mut client, &reads).iter().enumerate() {
+            assert_eq!(reply.last(), Some(&at.to_string()));
+        }
+        if batched() - before > 250 { Ok(()) } else { Err(format!("{} of them", batched() - before)) }
+    });
 }

@@ -177,6 +177,8 @@ bugs! {
     EarlierReadsAreNotValidated: "earlier-reads-are-not-validated",
     /// A push to a list does not wait for the earlier writes of its pipeline.
     PushOvertakes: "push-overtakes",
+    /// Reads and the writes of strings do not keep their place in a pipeline.
+    StringOvertakes: "string-overtakes",
     /// Writes that have failed to share a transaction are then sent all at once.
     UnsharedWritesOvertake: "unshared-writes-overtake",
     /// A snapshot is loaded without its locks, decisions and fences.

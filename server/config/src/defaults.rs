@@ -15,6 +15,8 @@ impl Settings {
     pub(super) fn default_at(&self, index: usize) -> &'static str {
         match SETTINGS[index].name {
             "maxmemory-policy" => self.default_policy(),
+            "pipeline-order" if self.live().level() >= FeatureLevel::CONNECTION_ORDER => "connection",
+            "pipeline-order" => "queues",
             _ => SETTINGS[index].default,
         }
     }

@@ -5,13 +5,20 @@ use super::store::{SetError, Settings};
 use super::table::{CACHE_LRU, find};
 use larder_base::feature_level::FeatureLevel;
 
-const WORDS: &[(&str, FeatureLevel)] = &[(CACHE_LRU, FeatureLevel::SPARED_KEYS), ("@arq", FeatureLevel::SPARED_KEYS)];
-
-/// Refuses a value with a word that the cluster's feature level lacks.
+/// Checks a value of a setting for eviction.
 pub(super) fn check(live: &Live, value: &str) -> Result<(), String> {
-    let is_used = |word: &str| value.split_whitespace().any(|other| other.eq_ignore_ascii_case(word));
-    match WORDS.iter().find(|(word, level)| live.level() < *level && is_used(word)) {
-        Some((word, _)) => Err(format!("'{word}' is available once the upgrade is finished (larder upgrade --finish)")),
+    refuse_below(FeatureLevel::SPARED_KEYS, &[CACHE_LRU, "@arq"], live, value)
+}
+
+/// Checks a value of `pipeline-order`.
+pub(super) fn check_order(live: &Live, value: &str) -> Result<(), String> {
+    refuse_below(FeatureLevel::CONNECTION_ORDER, &["connection"], live, value)
+}
+
+fn refuse_below(level: FeatureLevel, words: &[&str], live: &Live, value: &str) -> Result<(), String> {
+    let is_later = |used: &&str| words.iter().any(|word| word.eq_ignore_ascii_case(used));
+    match value.split_whitespace().find(is_later).filter(|_| live.level() < level) {
+        Some(word) => Err(format!("'{word}' is available once the upgrade is finished (larder upgrade --finish)")),
         None => Ok(()),
     }
 }
@@ -36,6 +43,7 @@ mod tests {
             ("maxmemory-policy", "cache-lru"),
             ("maxmemory-databases", "1 1mb CACHE-LRU"),
             ("maxmemory-protect", "a @arq"),
+            ("pipeline-order", "connection"),
         ] {
             let pairs = [(name.to_owned(), value.to_owned())];
             let settings = Settings::load(None, &pairs).unwrap();

@@ -25,12 +25,15 @@ pub enum PipelineOrder {
     Queues,
     /// All.
     Strict,
+    /// All on the client port. Cluster clients divide their pipelines among nodes, and so cannot rely on any order
+    /// between slots.
+    Connection,
 }
 
 impl PipelineOrder {
     /// The values of the setting, in the order of the variants.
-    pub(super) const NAMES: &[&str] = &["per-key", "queues", "strict"];
-    const ALL: [Self; 3] = [Self::PerKey, Self::Queues, Self::Strict];
+    pub(super) const NAMES: &[&str] = &["per-key", "queues", "strict", "connection"];
+    const ALL: [Self; 4] = [Self::PerKey, Self::Queues, Self::Strict, Self::Connection];
 
     /// The order with this name, in any case.
     pub fn named(name: &[u8]) -> Option<Self> {

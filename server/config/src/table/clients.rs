@@ -1,5 +1,6 @@
 //! Client limits and timeouts.
 
+use crate::later_words;
 use crate::live::{Live, PipelineOrder};
 use crate::setting::Change::{Runtime, Shared, SharedAtStart, Start};
 use crate::setting::{Kind, Setting, also, setting};
@@ -39,15 +40,19 @@ pub(super) const SETTINGS: &[Setting] = &[
             "Milliseconds that a script may run before other clients get the error BUSY; 0: no limit",
         ),
     ),
-    setting(
-        "pipeline-order",
-        Kind::OneOf(PipelineOrder::NAMES),
-        "queues",
-        Shared,
-        "ORDER",
-        "Which pipelined commands on different keys keep their order. queues: writes to lists, streams, sets and \
-         sorted sets follow earlier writes; strict: all; per-key: none",
-    ),
+    Setting {
+        check: Some(later_words::check_order),
+        ..setting(
+            "pipeline-order",
+            Kind::OneOf(PipelineOrder::NAMES),
+            "",
+            Shared,
+            "ORDER",
+            "Which pipelined commands on different keys keep their order. connection: all, except on the cluster port; \
+             strict: all; queues: writes to lists, streams, sets and sorted sets follow earlier writes; per-key: none \
+             [default: connection]",
+        )
+    },
     setting(
         "timeout",
         Kind::Integer(0, i32::MAX as i64),

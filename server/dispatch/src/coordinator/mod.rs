@@ -98,6 +98,8 @@ pub struct AttemptHistory {
     overdue_ns: u64,
     /// Whether partitions are locked one after the other.
     is_ordered: bool,
+    /// Whether that is done from the start if the keys have lately been contended.
+    may_queue: bool,
     /// Whether whole partitions are locked.
     is_exclusive: bool,
     /// Whether keys may be fetched before a script uses them.
@@ -128,6 +130,7 @@ impl AttemptHistory {
             aborts: 0,
             overdue_ns: 0,
             is_ordered: false,
+            may_queue: true,
             is_exclusive: false,
             anticipates: true,
             is_disk_full: false,

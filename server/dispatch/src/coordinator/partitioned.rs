@@ -19,6 +19,7 @@ use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_commands::string::mget::MGET;
+use larder_commands::string::set::SET;
 use larder_engine::exec::effects::is_message;
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
@@ -75,6 +76,7 @@ pub(crate) struct Partitioned {
 /// Whether a command needs no dry run, since its reply is always OK.
 fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
     matches!(spec.handler, Handler::WriteFanout(_, Fanout::StoredPairs)) && !args.len().is_multiple_of(2)
+        || spec.id == SET.id && args.len() == 3
 }
 
 impl Part {
@@ -377,7 +379,7 @@ impl Coordinator {
     }
 
     /// Whether contended keys are in several partitions, so that some of them have to be locked.
-    pub(super) fn must_lock_in_order(&self, split: &Partitioned) -> bool {
+    fn must_lock_in_order(&self, split: &Partitioned) -> bool {
         let now_ns = self.router.now().boot_ns;
         split.parts.values().filter(|part| self.is_contended(&part.keys, now_ns)).count() > 1
     }
@@ -387,7 +389,7 @@ impl Coordinator {
     fn choose_commit_partition(&self, split: &Partitioned, history: &mut AttemptHistory) -> PartitionId {
         let now_ns = self.router.now().boot_ns;
         let is_contended = |part: &Part| self.is_contended(&part.keys, now_ns);
-        history.is_ordered |= self.must_lock_in_order(split);
+        history.is_ordered |= history.may_queue && self.must_lock_in_order(split);
         let chosen = split.parts.iter().max_by_key(|(id, part)| {
             (!history.is_ordered)
                 .then(|| (is_contended(part), part.keys.len(), self.router.partition(**id).lease_holds(now_ns)))

@@ -7,6 +7,7 @@ use super::partitioned::Partitioned;
 use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::{Delivery, EncodedBatch, Failure};
 use crate::commit::AbortReason;
+use crate::replies::is_too_long_reply;
 use crate::sampling::sample_distributed;
 use larder_engine::{CommandSpec, Family};
 use larder_protocol::Flags;
@@ -29,7 +30,8 @@ impl Coordinator {
         let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
         let split = Partitioned::merging_mgets(&map, Request::new(batch))?;
         let replies = self.read_partitioned(&split, Request::new(batch)).await.ok()??;
-        if split.has_failed_mget(&replies) {
+        // The reads of a partition have shared one limit, and each may fit by itself.
+        if split.has_failed_mget(&replies) || (0..replies.len()).any(|at| is_too_long_reply(replies.get(at))) {
             return None;
         }
         self.router.stats.distributed_reads.add(batch.count.into());
@@ -42,9 +44,10 @@ impl Coordinator {
         let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
         let (request, begun_ns) = (Request::new(batch), self.router.now().boot_ns);
         let split = Partitioned::of(&map, request)?;
-        let mut history = AttemptHistory { is_shared: true, ..AttemptHistory::new(map) };
+        let may_queue = batch.count >= QUEUEING_COMMANDS_MIN;
+        let mut history = AttemptHistory { is_shared: true, may_queue, ..AttemptHistory::new(map) };
         for attempt in 0..ATTEMPTS_MAX {
-            if batch.count < QUEUEING_COMMANDS_MIN && (history.is_ordered || self.must_lock_in_order(&split)) {
+            if history.is_ordered && !may_queue {
                 break;
             }
             history.attempt_begun_ns = self.router.now().boot_ns;

@@ -89,6 +89,12 @@ impl CommandEntry {
         !self.is_write() && self.is_batchable(args)
     }
 
+    /// Whether it only reads the keys that it names, in one step and without waiting. Its reply may be long.
+    #[inline]
+    pub fn reads_named_keys(&self) -> bool {
+        self.is_plain && !self.is_write()
+    }
+
     /// Whether its keys may be in several partitions, each of which then runs a fragment of it.
     #[inline]
     pub fn fans_out(&self) -> bool {

@@ -359,7 +359,7 @@ impl ClientExecutor {
             {
                 true
             }
-            PipelineOrder::Strict => true,
+            PipelineOrder::Strict | PipelineOrder::Connection => true,
             _ if self.runner.follows_writes(entry) => false,
             PipelineOrder::Queues | PipelineOrder::PerKey => return false,
         };

@@ -160,7 +160,10 @@ impl ClientExecutor {
         }
         for read in reads {
             // The key map may have changed since it was admitted.
-            let barrier = if is_alone { Barrier::of(&read) } else { Barrier::Distributed(Occasion::Fragments) };
+            let barrier = match read.keys {
+                Keys::SeveralPartitions if is_alone => Barrier::of(&read),
+                _ => Barrier::Distributed(Occasion::Fragments),
+            };
             self.barrier(read, barrier, out).await;
         }
         if let Some((read, rejection)) = refused {
@@ -188,6 +191,9 @@ impl ClientExecutor {
                 return Some((read, rejection));
             }
             self.note(entry);
+            if self.runner.session.tracked.is_some() {
+                self.runner.track(entry, args);
+            }
             self.runner.recorder.begin(entry);
             reads.push(read);
         }

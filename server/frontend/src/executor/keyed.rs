@@ -1,6 +1,7 @@
 //! Commands whose keys are in one partition: they run at once under its lock, or join the partition's sub-batch.
 
-use super::gates::{self, Candidate};
+use super::batcher::{Batching, Pipeline};
+use super::gates::{self, Candidate, Keys};
 use super::pending::ReplyPart;
 use super::prefetch::PrefetchedCommand;
 use super::recorder::{Completion, Took};
@@ -130,6 +131,12 @@ impl ClientExecutor {
                 self.runner.recorder.take_back();
                 return Next::Retry(Prerequisite::Script);
             }
+            if rest.at < rest.batch.len()
+                && !self.runner.cached.map.is_single
+                && let Some(next) = self.begin_run(&command, rest, out)
+            {
+                return next;
+            }
             let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
             self.outstanding.pending.push(Some(partition), (place.slot, entry, args), options, out, part);
             self.runner.recorder.defer(
@@ -146,6 +153,24 @@ impl ClientExecutor {
         out.allow_sharing(false);
         self.runner.recorder.show();
         Next::Done
+    }
+
+    /// Offers the batcher a command that would begin a sub-batch, for whose round the commands behind it would wait.
+    #[inline(never)]
+    fn begin_run<'a>(&mut self, command: &KeyedCommand<'a>, rest: &Cursor<'a>, out: &ReplyBuffer) -> Option<Next<'a>> {
+        if !self.runner.orders_all() || !self.outstanding.pending.is_empty() {
+            return None;
+        }
+        let first =
+            Candidate { keys: Keys::OnePartition(command.place), ..Candidate::new(command.entry, command.data.args) };
+        let pipeline = Pipeline { runner: &self.runner, transaction: None, rest };
+        if let Some(until) = pipeline.reads_in_order(&first) {
+            return Some(Next::BatchedReads(first, until));
+        }
+        (self.offer_to_batcher(&first, rest)? == Batching::Write).then(|| {
+            self.push_batched(&first, out);
+            Next::Done
+        })
     }
 
     /// Runs the command if this node may answer locally and it is cheap. Most reads can share the lock.
@@ -278,7 +303,7 @@ impl ClientExecutor {
         pending.placeholders.len() < limit
             && !(pending.has_tentative_script || entry.spec.runs_scripts)
             && pending.batched_until.is_none()
-            && !self.runner.follows_writes(entry)
+            && (self.runner.cached.map.is_single || !self.runner.follows_writes(entry))
     }
 
     /// Whether the command at position `at` is a read that would join a sub-batch, but [may not have

@@ -74,7 +74,8 @@ impl ClientExecutor {
             self.runner.mark_written(entry, args);
             let partition = only_partition(&self.runner.cached.map, std::iter::once((entry, args)));
             let slot = key_positions(entry.spec.keys, args).find_map(|at| args.get(at)).map_or(0, slot_of);
-            let (options, part) = (self.runner.options(), ReplyPart::Alone { silent: false });
+            let options = self.runner.options();
+            let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
             self.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
             if self.runner.follows_writes(entry) {
                 self.outstanding.pending.order_last_segment();

@@ -57,7 +57,7 @@ pub(super) static PIPELINE_ORDER: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     flags: COMMON,
     since: "0.3.0",
-    usage: "<PER-KEY | QUEUES | STRICT>",
+    usage: "<PER-KEY | QUEUES | STRICT | CONNECTION>",
     summary: "Override the setting pipeline-order for this connection.",
     differs: "Redis does not have it.",
     handler: Handler::Connection(&OnConnection(set_pipeline_order)),

@@ -2,7 +2,7 @@
 //! with batched writes, or with transactions.
 
 use super::PipelineBatcher;
-use crate::executor::gates::Candidate;
+use crate::executor::gates::{Candidate, Keys};
 use crate::executor::pending::{ReplyPlaceholder, Segment};
 use crate::executor::recorder::{Completion, Took};
 use crate::executor::runner::Runner;
@@ -35,8 +35,12 @@ pub async fn read_together(runner: &mut Runner, reads: &[Candidate<'_>], out: &m
     };
     let reply_bytes = replies.bytes.len();
     runner.window.learn(pool, Round::Reads, reads.len(), reply_bytes);
+    // Of the reads on one partition, SLOWLOG gets only the one that has most likely taken the time.
+    let longest = (0..reads.len()).max_by_key(|at| replies.get(*at).len());
     for (at, read) in reads.iter().enumerate() {
-        let took = runner.recorder.elapsed_us(begun, read.entry).map_or(Took::Little, Took::Elsewhere);
+        let is_timed = read.keys == Keys::SeveralPartitions || longest == Some(at);
+        let took = runner.recorder.elapsed_us(begun.filter(|_| is_timed), read.entry);
+        let took = took.map_or(Took::Little, Took::Elsewhere);
         runner.complete(Completion::new(read.entry, read.args, replies.get(at), took));
     }
     runner.dispatcher.router.write_off_core(reply_bytes, out, |out| out.raw_owned(replies.bytes)).await;
@@ -93,8 +97,8 @@ struct Part {
 }
 
 /// Delivers the segments of a refused sub-batch, and points its reply placeholders at their outcomes. A transaction
-/// takes a round of its own; other segments share one as far as their order allows. After an outage, the later rounds
-/// fail.
+/// takes a round of its own; other segments share one as far as their order allows. After an outage of a write, the
+/// later writes fail.
 pub async fn deliver_segments(
     dispatcher: &Dispatcher,
     (sub_batch, routed): (usize, &RoutedBatch),
@@ -103,7 +107,7 @@ pub async fn deliver_segments(
     delivered: &mut Vec<Delivery>,
 ) {
     // For each segment: the position of its outcome, and that of its first reply there.
-    let (mut places, first) = (Vec::with_capacity(segments.len()), delivered.len());
+    let (mut places, mut has_failed_write) = (Vec::with_capacity(segments.len()), false);
     let may_join = |next: &Segment| !next.is_ordered || planted(Bug::UnsharedWritesOvertake) && !next.whole;
     for round in segments.chunk_by(|last, next| !last.whole && may_join(next)) {
         let mut parts: Vec<Part> = Vec::new();
@@ -117,10 +121,15 @@ pub async fn deliver_segments(
             part.bytes.extend_from_slice(&bytes_of(routed, segments, at));
             part.count += segments.get(at + 1).map_or(routed.batch.count as usize, |next| next.index) - index;
         }
-        match delivered[first..].iter().any(Delivery::is_outage) {
-            true => delivered.extend(parts.iter().map(|_| Delivery::Failed(Failure::Down))),
-            false => delivered.extend(deliver_round(dispatcher, routed, parts, round[0].whole).await),
+        let batches = Vec::from_iter(parts.into_iter().map(|it| (it.partition, batch_of(routed, it.bytes.freeze()))));
+        let writes = batches.iter().any(|(_, batch)| batch.as_ref().is_none_or(|batch| batch.writes));
+        if has_failed_write && writes {
+            delivered.extend(batches.iter().map(|_| Delivery::Failed(Failure::Down)));
+            continue;
         }
+        let outcomes = deliver_round(dispatcher, routed, batches, round[0].whole).await;
+        has_failed_write |= writes && outcomes.iter().any(Delivery::is_outage);
+        delivered.extend(outcomes);
     }
     for placeholder in placeholders.iter_mut().filter(|placeholder| placeholder.sub_batch == sub_batch) {
         let at = segments.partition_point(|segment| segment.index <= placeholder.index) - 1;
@@ -129,10 +138,15 @@ pub async fn deliver_segments(
     }
 }
 
-async fn deliver_round(dispatcher: &Dispatcher, all: &RoutedBatch, parts: Vec<Part>, whole: bool) -> Vec<Delivery> {
+async fn deliver_round(
+    dispatcher: &Dispatcher,
+    all: &RoutedBatch,
+    parts: Vec<(Option<PartitionId>, Option<EncodedBatch>)>,
+    whole: bool,
+) -> Vec<Delivery> {
     let (count, mut batches) = (parts.len(), Vec::new());
-    for Part { partition, bytes, .. } in parts {
-        let Some(batch) = batch_of(all, bytes.freeze()) else {
+    for (partition, batch) in parts {
+        let Some(batch) = batch else {
             return (0..count).map(|_| Delivery::Failed(Failure::Uncertain)).collect();
         };
         let Some(id) = partition else { return vec![dispatcher.coordinator.transact(Request::new(&batch)).await] };

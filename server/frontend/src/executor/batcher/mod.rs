@@ -1,10 +1,10 @@
 //! The batcher: lets pipelined commands share their round trips, where each would wait for its own.
 //!
-//! - **Batched reads.** A read of several partitions and the plain reads behind it become one validated read, so they
-//!   all see one instant.
+//! - **Batched reads.** A run of reads that other nodes have to answer becomes one validated read, so they all see one
+//!   instant.
 //! - **Batched writes.** A distributed transaction takes two rounds, and a write that must follow one in another
 //!   partition waits for a round (`pipeline-order`). Where a pipeline has several of these in a row, they and the
-//!   writes between them go into one sub-batch, which is committed as one distributed transaction.
+//!   commands between them go into one sub-batch, which is committed as one distributed transaction.
 //!
 //! ```text
 //! RPUSH a, EXPIRE a, RPUSH b, MSET c d, MULTI, SADD e, INCR f, EXEC --> PREPARE, COMMIT, APPLY
@@ -34,6 +34,10 @@ const READ_ARGUMENTS_MAX: usize = 1024;
 /// Batching has to save this much, in rounds. A distributed transaction counts for three, with its APPLY.
 const ROUNDS_MIN: usize = 6;
 const DISTRIBUTED_ROUNDS: usize = 3;
+/// The same if all commands keep their order, however busy the node is. So no run of writes takes over three rounds.
+const ORDERED_ROUNDS_MIN: usize = 4;
+/// Under that order, a run of writes goes on across this many reads in a row. It locks and replicates them, too.
+const ORDERED_READS_MAX: usize = 4;
 /// Beside this many other writers, single rounds are cheap by group commit. Batching then has to save sub-batches, of
 /// which it takes two for each partition.
 const MANY_WRITERS: u64 = 4;
@@ -74,7 +78,7 @@ impl PipelineBatcher {
     ) -> Option<Batching> {
         let Pipeline { runner, rest, .. } = pipeline;
         let may_begin = rest.at < rest.batch.len() && runner.may_batch();
-        if may_begin && pipeline.reads_elsewhere(command) {
+        if may_begin && runner.session.reply_mode.is_on() && pipeline.reads_elsewhere(command) {
             return Some(Batching::Reads { until: pipeline.end_of_reads(command) });
         }
         if let Some(until) = pending.batched_until {
@@ -136,12 +140,45 @@ impl<'a> Pipeline<'a> {
             && !key_positions(entry.spec.keys, *args).filter_map(|at| args.get(at)).all(is_local)
     }
 
+    /// Looks ahead from a command that needs a round, and that the next ones must follow. If it is a read, and a later
+    /// read would need another round, returns the position behind those that may share one.
+    pub fn reads_in_order(&self, first: &Candidate<'_>) -> Option<usize> {
+        let (runner, Keys::OnePartition(place)) = (self.runner, first.keys) else { return None };
+        if !first.entry.reads_named_keys() || !runner.may_batch() || !runner.session.reply_mode.is_on() {
+            return None;
+        }
+        let needs_round = |key| {
+            let id = runner.cached.map.partition_of(key);
+            id != place.partition && !self.is_likely_read_here(id)
+        };
+        let until = self.end_of_reads(first);
+        let mut reads = self.following().take_while(|(at, ..)| *at < until);
+        let is_worth_it = reads.any(|(_, entry, args)| {
+            key_positions(entry.spec.keys, args).filter_map(|at| args.get(at)).any(needs_round)
+        });
+        is_worth_it.then_some(until)
+    }
+
+    /// Whether this node is likely to answer a read of a partition without asking another.
+    fn is_likely_read_here(&self, id: PartitionId) -> bool {
+        let (dispatcher, now_ns) = (&self.runner.dispatcher, self.runner.cached.now.boot_ns);
+        let partition = dispatcher.partition(id);
+        let may_have_lease = || {
+            let hints = &partition.read_hints;
+            hints.is_wanted(now_ns) && !hints.uses_read_index() && dispatcher.node.settings().live().follower_reads()
+        };
+        partition.may_answer_alone(now_ns) || !partition.is_absent() && may_have_lease()
+    }
+
     /// The position behind the plain reads that may share a round with `first`.
     fn end_of_reads(&self, first: &Candidate<'_>) -> usize {
         let mut arguments = first.args.len();
         let reads = self.following().take(self.runner.window.commands() - 1).take_while(|(_, entry, args)| {
             arguments += args.len();
-            arguments <= READ_ARGUMENTS_MAX && entry.is_plain_read(*args)
+            // Otherwise long reads go side by side, each with a limit of its own.
+            let may_be_long = self.runner.orders_all();
+            arguments <= READ_ARGUMENTS_MAX
+                && if may_be_long { entry.reads_named_keys() } else { entry.is_plain_read(*args) }
         });
         self.rest.at + reads.count()
     }
@@ -171,12 +208,13 @@ impl<'a> Pipeline<'a> {
         // `written` has the partitions of the present round, and `queued` those of an open transaction.
         let (mut rounds, mut end, mut written, mut queued) = (rounds_of(first), self.rest.at, first, None);
         let (mut bytes, mut gap, mut last_key) = (0, 0, command.args.get(1));
+        let (reads_max, mut reads) = (if runner.orders_all() { ORDERED_READS_MAX } else { 0 }, 0);
         for (at, entry, args) in self.following().take(runner.window.commands().saturating_sub(pending + 1)) {
             bytes += args.span_bytes();
-            // A read of another key would lock it needlessly.
-            let is_wanted = entry.is_write() || queued.is_some() || entry.single_key != 0 && args.get(1) == last_key;
-            last_key = args.get(1);
-            let span = match (queued, Span::of(map, entry, args).filter(|_| is_wanted)) {
+            // A read of another key would lock it needlessly, unless it has to keep its place between writes.
+            let is_free = entry.is_write() || queued.is_some() || entry.single_key != 0 && args.get(1) == last_key;
+            (last_key, reads) = (args.get(1), if is_free { 0 } else { reads + 1 });
+            let span = match (queued, Span::of(map, entry, args).filter(|_| reads <= reads_max)) {
                 _ if bytes > BYTES_MAX || gap > GAP_MAX || !pushed.admit(entry, args) => break,
                 (None, Some(span)) => span,
                 (Some(all), None) if entry.controls(Control::Exec) => queued.take().unwrap_or(all),
@@ -190,14 +228,26 @@ impl<'a> Pipeline<'a> {
                 }
                 (_, None) => break,
             };
-            if span == Span::Several || span != written && runner.follows_writes(entry) {
+            if !is_free {
+                // It ends the present round, and may be answered here.
+                (written, gap) = (if span == written { written } else { Span::Empty }, gap + 1);
+            } else if span == Span::Several || span != written && runner.follows_writes(entry) {
                 (rounds, end, written, gap) = (rounds + rounds_of(span), at + 1, span, 0);
             } else {
                 (written, gap) = (written.join(span), gap + 1);
+                // Behind the run, it would need a round of its own.
+                end = if runner.orders_all() { at + 1 } else { end };
             }
         }
-        let is_busy = runner.dispatcher.node.clients().pause.writers() >= MANY_WRITERS;
-        (rounds >= if is_busy { BUSY_ROUNDS_MIN } else { ROUNDS_MIN }).then_some(end)
+        (rounds >= self.rounds_min()).then_some(end)
+    }
+
+    fn rounds_min(&self) -> usize {
+        match self.runner.dispatcher.node.clients().pause.writers() {
+            _ if self.runner.orders_all() => ORDERED_ROUNDS_MIN,
+            MANY_WRITERS.. => BUSY_ROUNDS_MIN,
+            _ => ROUNDS_MIN,
+        }
     }
 }
 

@@ -104,23 +104,36 @@ impl Runner {
         }
     }
 
-    /// Whether commands of a pipeline may run together: none has to be redirected, tracked, silenced or observed.
+    /// Whether commands of a pipeline may run together: none has to be redirected or observed.
     pub fn may_batch(&self) -> bool {
         self.session.port == PortKind::Client
-            && self.session.tracked.is_none()
-            && self.session.reply_mode.is_on()
             && !(self.session.asking || self.recorder.inspects_each() || self.cached.scripts_run)
     }
 
+    /// The order on this connection's port: never [`PipelineOrder::Connection`].
+    #[inline]
     pub fn pipeline_order(&self) -> PipelineOrder {
-        self.session.pipeline_order.unwrap_or(self.cached.pipeline_order)
+        match self.session.pipeline_order.unwrap_or(self.cached.pipeline_order) {
+            PipelineOrder::Connection if planted(Bug::PushOvertakes) || planted(Bug::StringOvertakes) => {
+                PipelineOrder::Queues
+            }
+            PipelineOrder::Connection if self.session.port == PortKind::Client => PipelineOrder::Strict,
+            PipelineOrder::Connection => PipelineOrder::Queues,
+            order => order,
+        }
+    }
+
+    /// Whether every command has to wait for the earlier ones in other partitions.
+    #[inline]
+    pub fn orders_all(&self) -> bool {
+        self.pipeline_order() == PipelineOrder::Strict
     }
 
     /// Whether a command must take effect after the connection's earlier writes to other keys.
     #[inline]
     pub fn follows_writes(&self, entry: &CommandEntry) -> bool {
         match self.pipeline_order() {
-            PipelineOrder::Strict => true,
+            PipelineOrder::Strict | PipelineOrder::Connection => true,
             PipelineOrder::Queues if planted(Bug::PushOvertakes) => false,
             // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
             PipelineOrder::Queues => can_announce(entry) && self.session.port == PortKind::Client,
