@@ -162,7 +162,7 @@ class Machine:
         return self.start(self.options.larder, *arguments, "--node", f"{HOST}:{node.port}")
 
     def add_node(self, nodes: list[Server], *flags: object) -> None:
-        ports = [f"--{name}-port={self.port()}" for name in ("cluster", "peer", "http")]
+        ports = [f"--{name}-port={self.port()}" for name in ("cluster", "replica", "peer", "http")]
         join = ["--join", f"{HOST}:{nodes[0].port}"] if nodes else []
         nodes.append(self.server(self.options.larder, "serve", "--data-dir", "data", *ports, *join, *flags))
 

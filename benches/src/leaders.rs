@@ -17,15 +17,16 @@ pub(crate) fn settled(seed: SocketAddr) -> io::Result<Vec<SlotRange>> {
     const PAUSE: Duration = Duration::from_millis(500);
     const LOOKS_MAX: usize = 120;
     let mut client = Client::connect(seed, Duration::from_secs(10))?;
-    let mut ranges = leader_ranges(&mut client)?;
+    // While a leader is not known, the client port has no answer.
+    let mut ranges = leader_ranges(&mut client);
     let mut same = 0;
     for _ in 0..LOOKS_MAX {
         if same == LOOKS {
-            return Ok(ranges);
+            return ranges;
         }
         std::thread::sleep(PAUSE);
-        let now = leader_ranges(&mut client)?;
-        same = if now == ranges { same + 1 } else { 0 };
+        let now = leader_ranges(&mut client);
+        same = if now.is_ok() && now.as_ref().ok() == ranges.as_ref().ok() { same + 1 } else { 0 };
         ranges = now;
     }
     Err(io::Error::other("the slot map does not come to rest"))

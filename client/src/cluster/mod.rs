@@ -35,6 +35,8 @@ const TRANSACTION: &str = "a transaction needs a connection to one node: use Lar
 /// is retried until the deadline. A command that was sent and not answered is retried only if it is read-only;
 /// otherwise the result is [`Error::Uncertain`].
 ///
+/// A seed may be the client port of a Larder node: the client finds its cluster port.
+///
 /// The client abandons a node that has been silent for half a second once another node has taken over its slots.
 ///
 /// DBSIZE, KEYS, RANDOMKEY, FLUSHDB and FLUSHALL cover the keys of all nodes, and [`ClusterClient::scan`] iterates over

@@ -5,10 +5,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ClusterClient;
-use crate::{Address, CommandTable, Error, Topology};
+use crate::{Address, CommandTable, Error, Topology, Value};
 
 /// Timeout for one node when other nodes can report the topology, too.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How a standalone server refuses CLUSTER SLOTS.
+const STANDALONE: &str = "cluster support disabled";
+
+/// The address that the client port of a Larder node names when it refuses CLUSTER SLOTS.
+fn named_cluster_port(error: &Error) -> Option<Address> {
+    let Error::Reply(text) = error else { return None };
+    text.split_once(STANDALONE)?.1.split_once("cluster port ")?.1.split(' ').next()?.parse().ok()
+}
 
 impl ClusterClient {
     /// Updates the topology now.
@@ -41,27 +49,34 @@ impl ClusterClient {
         self.topology = topology;
     }
 
-    /// Asks `node` for the topology.
+    /// Asks `node` for the topology. If it is the client port of a Larder node, asks the cluster port that it names.
     pub(super) async fn ask(&mut self, node: &Address) -> Result<Topology, Error> {
-        let mut connection = self.open(node).await?;
-        let reply = connection.call(&[b"CLUSTER", b"SLOTS"]).await;
-        if !connection.has_failed() {
-            self.connections.insert(node.clone(), connection);
+        let (mut node, mut reply) = (node.clone(), self.slots_at(node).await);
+        if let Some(cluster_port) = reply.as_ref().err().and_then(named_cluster_port) {
+            reply = self.slots_at(&cluster_port).await;
+            node = cluster_port;
         }
         let reply = match reply {
-            Err(Error::Reply(text)) if text.contains("cluster support disabled") => {
-                return Ok(Topology::single(node.clone()));
-            }
+            Err(Error::Reply(text)) if text.contains(STANDALONE) => return Ok(Topology::single(node)),
             // The query has no effect, so it is safe to retry.
             Err(Error::Uncertain(reason)) => return Err(Error::Unsent(reason)),
             reply => reply?,
         };
-        let topology = Topology::parse(&reply, node)?;
+        let topology = Topology::parse(&reply, &node)?;
         if topology.nodes().is_empty() {
             // This node is in no cluster, or not any more.
             return Err(Error::Topology(format!("{node} knows of no slots")));
         }
         Ok(topology)
+    }
+
+    async fn slots_at(&mut self, node: &Address) -> Result<Value, Error> {
+        let mut connection = self.open(node).await?;
+        let reply = connection.call(&[b"CLUSTER", b"SLOTS"]).await;
+        if !connection.has_failed() {
+            self.connections.insert(node.clone(), connection);
+        }
+        reply
     }
 
     /// Updates the topology if it may have changed, unless that was tried just now. If this fails, the commands that

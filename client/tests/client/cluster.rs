@@ -44,6 +44,23 @@ async fn moved_is_followed_and_remembered() {
 }
 
 #[tokio::test]
+async fn the_cluster_port_that_a_client_port_names_is_asked() {
+    let (client_port, cluster_port) = (Mock::start().await, Mock::start().await);
+    let owner = cluster_port.address.clone();
+    let refusal = format!(
+        "-ERR This instance has cluster support disabled: give cluster clients the cluster port {owner} or set \
+         cluster-discovery yes\r\n"
+    );
+    client_port.answer(move |_| reply(&refusal));
+    cluster_port.answer(move |words| match words {
+        ["CLUSTER", "SLOTS"] => map_of(&owner),
+        _ => reply("+OK\r\n"),
+    });
+    connect(&[&client_port], options()).await.call(&[b"SET", b"k", b"v"]).await.unwrap();
+    assert_eq!((client_port.count("SET k v"), cluster_port.count("SET k v")), (0, 1));
+}
+
+#[tokio::test]
 async fn ask_is_followed_once_with_asking_before_it() {
     let (a, b) = (Mock::start().await, Mock::start().await);
     let to_a = a.address.clone();

@@ -1,7 +1,7 @@
 //! The masters and replicas that cluster clients see. The simulation checks the redirects while they change.
 
 use cluster_tests::process::{
-    Client, Cluster, NO_MERGES_BY_LOAD, NodeSite, Value, free_ports, run_larder, slot_ranges, wait_until,
+    Client, Cluster, NO_MERGES_BY_LOAD, NodeSite, Value, run_larder, slot_ranges, wait_until,
 };
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const KEYS: i64 = 60;
 type Servers = BTreeMap<SocketAddr, (String, Option<SocketAddr>, String)>;
 
 fn servers(cluster: &Cluster, asked: usize) -> Servers {
-    let text = cluster[asked].connect().unwrap().call("CLUSTER NODES").text();
+    let text = cluster[asked].connect_to_cluster_port().unwrap().call("CLUSTER NODES").text();
     let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split(' ').collect()).collect();
     let address = |line: &Vec<&str>| line[1].split('@').next().unwrap().parse::<SocketAddr>().unwrap();
     let server = |line: &Vec<&str>| {
@@ -78,7 +78,7 @@ fn a_node_that_joins_is_never_a_replica_and_a_flush_by_the_old_map_misses_no_key
     let mut old_masters = [0, 1, 2].map(|node| connect(cluster_port(&cluster, node)));
     let new = cluster.add();
     until("it has slots", || {
-        let ranges = slot_ranges(&mut cluster[0].connect().unwrap()).unwrap();
+        let ranges = cluster.slots(0).unwrap();
         assert!(ranges.iter().all(|range| range.ports.len() == 1), "{ranges:?}");
         ranges.iter().any(|range| range.ports == [cluster[new].ports().cluster])
     });
@@ -86,11 +86,24 @@ fn a_node_that_joins_is_never_a_replica_and_a_flush_by_the_old_map_misses_no_key
     assert_eq!(cluster[0].connect().unwrap().call("DBSIZE").integer(), 0);
 }
 
+fn assert_refuses_flushes(replica: SocketAddr) {
+    let mut client = connect(replica);
+    for greeting in ["PING", "READONLY"] {
+        client.say(greeting);
+        for flush in ["FLUSHALL", "FLUSHDB ASYNC", "SWAPDB 0 1"] {
+            assert_eq!(client.say(flush), "READONLY You can't write against a read only replica.");
+        }
+        let replies = ["MULTI", "FLUSHALL", "EXEC", "EVAL redis.call('flushdb') 0"].map(|line| client.say(line));
+        assert!(replies[2].starts_with("EXECABORT") && replies[3].contains("read-only"), "{replies:?}");
+        assert_eq!(client.call("EVAL return(1) 0").integer(), 1);
+    }
+}
+
 #[test]
 fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
-    let port = free_ports(1)[0];
-    let places = (1..=3).map(|last| NodeSite { host: [127, 0, 0, last].into(), ..NodeSite::default() });
-    let mut cluster = Cluster::start_at(places.collect(), &[NO_MERGES_BY_LOAD, "--replica-port", &port.to_string()]);
+    // Each node has an address of its own, on which no other test listens at its default replica port.
+    let place = |last| NodeSite { host: [127, 0, 3, last].into(), replica_port: None, ..NodeSite::default() };
+    let mut cluster = Cluster::start_at((1..=3).map(place).collect(), &[NO_MERGES_BY_LOAD]);
     cluster.wait_balanced();
     fill(&cluster);
     let home = cluster_port(&cluster, 1);
@@ -108,7 +121,10 @@ fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
     wait_until("the replica redirects", LIMIT, || is_sent_to(&mut reader, &read, home).then_some(()).ok_or("served"));
     assert_eq!([reader.say("READONLY"), reader.say(&read)], ["OK", "v"]);
     assert!(is_sent_to(&mut reader, &write, home) && reader.say("INFO replication").contains("role:slave"));
+    assert!((0..3).any(|node| replica.port() == cluster[node].ports().client + 3000), "{replica}");
+    assert_refuses_flushes(replica);
     assert_eq!(reader.call("DBSIZE"), connect(home).call("DBSIZE"));
+    assert_eq!(cluster[0].ask("DBSIZE").integer(), KEYS);
 
     for signal in [Signal::TERM, Signal::KILL] {
         let (mut client, mut listener) = (connect(home), connect(replica));
@@ -125,7 +141,7 @@ fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
         } else {
             cluster[1].kill();
         }
-        assert_eq!(reader.say(&write), "OK");
+        assert_eq!([reader.say("FLUSHDB"), reader.say(&read), reader.say(&write)], ["OK", "nil", "OK"]);
         assert_eq!(servers(&cluster, 0)[&home], ("slave,fail".into(), Some(replica), String::new()));
         cluster[1].start_again();
         // The master redirects until it has learned of its slots itself, which may be after the others.
@@ -135,9 +151,15 @@ fn a_stop_and_a_crash_are_failovers_to_the_shown_replica() {
 
 #[test]
 fn the_tools_work_with_a_client_port_that_passes_for_a_standalone_redis() {
-    let cluster = Cluster::start(3, &["--cluster-discovery", "no"]);
+    let cluster = Cluster::start(3, &[]);
     fill(&cluster);
-    assert_eq!(cluster[1].connect().unwrap().say("CLUSTER SLOTS"), "ERR This instance has cluster support disabled");
+    assert!(cluster[1].say("CLUSTER SLOTS").starts_with("ERR This instance has cluster support disabled"));
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let seeds = [cluster[1].address().to_string()];
+        let client = larder_client::ClusterClient::connect(&seeds, Default::default()).await.unwrap();
+        let is_cluster_port = |port| (0..3).any(|node| cluster[node].ports().cluster == port);
+        assert!(client.topology().nodes().iter().all(|node| is_cluster_port(node.port)));
+    });
     assert!(!slot_ranges(&mut connect(cluster_port(&cluster, 1))).unwrap().is_empty());
     let (at, file) = (cluster[1].address().to_string(), cluster[1].data_dir().join("backup").display().to_string());
     for words in [&["status"][..], &["backup", &file], &["check"]] {

@@ -277,13 +277,12 @@ fn stock_clients_work_with_one_node() {
 
 #[test]
 fn stock_clients_work_with_three_nodes() {
-    let cluster = Cluster::start(3, &[]);
+    let place = |port| NodeSite { replica_port: Some(port), ..NodeSite::default() };
+    let cluster = Cluster::start_at(free_ports(3).into_iter().map(place).collect(), &[]);
     let (mut failed, mut missing) = (String::new(), String::new());
     for node in 0..cluster.len() {
         run_all("plain", cluster[node].ports().client, &mut failed, &mut missing);
     }
-    // Any port works as a seed, because the client port advertises the cluster ports.
-    run_all("cluster", cluster[0].ports().client, &mut failed, &mut missing);
     run_all("cluster", cluster[1].ports().cluster, &mut failed, &mut missing);
     conclude(&failed, &missing);
 }

@@ -136,7 +136,7 @@ fn a_node_without_a_client_port_keeps_its_http_port_protected() {
 #[test]
 fn nodes_without_a_secret_join_by_the_password_in_the_line_of_default() {
     let cluster = Cluster::start(2, &["--user default on >pw ~* &* +@all"]);
-    let mut client = cluster[1].connect().unwrap();
+    let mut client = cluster[1].connect_to_cluster_port().unwrap();
     assert!(ask(&mut client, "GET k").starts_with("NOAUTH"));
     assert_eq!(ask(&mut client, "AUTH pw"), "OK");
     assert!(ask(&mut client, "CLUSTER INFO").contains("cluster_known_nodes:2"));
@@ -181,7 +181,6 @@ fn users_renames_and_the_zone_of_a_file_apply_at_every_node() {
             ("EXEC", "EXECABORT"),
             ("INFO server", "availability_zone:east\r\n"),
             ("HELLO 2", "availability_zone"),
-            ("CLUSTER SHARDS", "availability-zone"),
             ("AUTH app a", "OK"),
             ("GET other", "NOPERM"),
         ] {
@@ -189,6 +188,8 @@ fn users_renames_and_the_zone_of_a_file_apply_at_every_node() {
             assert!(reply.contains(part), "{command}: {reply}");
         }
     }
+    let mut aware = cluster[0].connect_to_cluster_port().unwrap();
+    assert!(ask(&mut aware, "CLUSTER SHARDS").contains("availability-zone"));
     let (node, backup) = (cluster[0].address().to_string(), directory.path().join("backup"));
     let output = run_larder(&["backup", backup.to_str().unwrap(), "--node", &node]).unwrap();
     assert!(output.status.success(), "a backup needs no CONFIG: {output:?}");

@@ -1,6 +1,8 @@
 //! Nodes as Sentinels: which node they name, their events, and what the Sentinel port allows.
 
-use cluster_tests::process::{Client, Cluster, RedisServer, Value, free_ports, leave_out, run_larder, wait_until};
+use cluster_tests::process::{
+    Client, Cluster, NodeSite, RedisServer, Value, free_ports, leave_out, run_larder, wait_until,
+};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -128,8 +130,11 @@ fn another_node_is_named_before_a_stop_and_at_a_drain() {
 }
 
 #[test]
-fn replicas_report_their_role_if_that_is_asked_for() {
-    let mut cluster = Cluster::start(3, &["--partitions", "3", "--sentinel-replica-role", "slave"]);
+fn replicas_report_their_role_where_a_sentinel_port_is_open() {
+    let with_port =
+        |port: u16| ["sh", "-c", &format!("exec \"$@\" --sentinel-port {port}"), "sh"].map(String::from).to_vec();
+    let places = free_ports(3).into_iter().map(|port| NodeSite { launcher: with_port(port), ..NodeSite::default() });
+    let mut cluster = Cluster::start_at(places.collect(), &["--partitions", "3"]);
     let master = agreed(&cluster, &[0, 1, 2], LIMIT);
     others(master).into_iter().for_each(|node| await_replicas(&cluster, node));
     let mut client = cluster[master].connect().unwrap();
@@ -141,6 +146,9 @@ fn replicas_report_their_role_if_that_is_asked_for() {
     assert!(client.say("INFO replication").contains(&expected));
     assert!(client.say("HELLO").contains("role replica"));
     assert_eq!(client.say("SET k v"), "OK");
+    // The tools do not take such a node for one that follows another server.
+    let promotion = run_larder(&["promote", "--node", &cluster[others(master)[0]].address().to_string()]).unwrap();
+    assert!(!String::from_utf8_lossy(&promotion.stderr).contains("is a replica"), "{promotion:?}");
 
     let mut clients = others(master).map(|node| (node, Client::connect(cluster[node].address(), LIMIT).unwrap()));
     clients.iter_mut().for_each(|(_, client)| assert!(client.say("ROLE").starts_with("slave")));
@@ -156,7 +164,7 @@ fn replicas_report_their_role_if_that_is_asked_for() {
 
 #[test]
 fn the_sentinel_port_accepts_handshakes_and_status_advises_on_roles() {
-    let (cluster, address) = with_sentinel_port(&[]);
+    let (cluster, address) = with_sentinel_port(&["--sentinel-replica-role", "master"]);
     let (mut client, mut application) = (Client::connect(address, LIMIT).unwrap(), cluster[0].connect().unwrap());
     client.say("HELLO 3");
     for command in ["TRACKING ON OPTIN", "TRACKING ON BCAST", "NO-EVICT ON", "NO-TOUCH ON", "SETINFO LIB-NAME SE.Redis"]

@@ -303,6 +303,43 @@ fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
 }
 
 #[test]
+fn the_topology_that_clients_see_changes_when_the_upgrade_is_finished() {
+    let Some(earlier) = earlier() else { return };
+    let host = |last| [127, 0, 4, last].into();
+    let place =
+        |last| NodeSite { host: host(last), program: Some(earlier.clone()), replica_port: None, ..NodeSite::default() };
+    let port = cluster_tests::process::free_ports(1)[0].to_string();
+    let mut cluster = Cluster::start_at((1..=3).map(place).collect(), &["--sentinel-port", &port]);
+    restart_all(&mut cluster, Signal::TERM, None);
+    // A node whose role changes closes its connections.
+    let say =
+        |node: &Node, line| node.connect().and_then(|mut it| it.words(line)).map_or(String::new(), |it| it.shown());
+    let until = |cluster: &Cluster, line, part: &str, nodes: usize| {
+        wait_until(&format!("{line} has {part:?} at {nodes} nodes"), LIMIT, || {
+            let replies = [0, 1, 2].map(|node| say(&cluster[node], line));
+            if replies.iter().filter(|it| it.contains(part)).count() == nodes {
+                Ok(())
+            } else {
+                Err(replies.join("\n"))
+            }
+        });
+    };
+    until(&cluster, "CLUSTER INFO", "cluster_state:ok", 3);
+    until(&cluster, "LARDER STATUS", "or set cluster-discovery yes", 3);
+    until(&cluster, "LARDER STATUS", "CONFIG SET sentinel-replica-role master", 3);
+    until(&cluster, "INFO replication", "role:master", 3);
+
+    assert!(upgrade_at(&cluster[0], &["--finish"]).0);
+    until(&cluster, "CLUSTER INFO", "cluster support disabled", 3);
+    until(&cluster, "INFO replication", "role:slave", 2);
+    until(&cluster, "LARDER STATUS", "when the upgrade is finished", 0);
+    restart_all(&mut cluster, Signal::TERM, None);
+    assert!(cluster.slots(0).unwrap().iter().all(|range| range.ports.len() == 1), "no replica port has opened");
+    until(&cluster, "CONFIG GET replica-port", "replica-port 0", 3);
+    until(&cluster, "LARDER STATUS", "set replica-port", 3);
+}
+
+#[test]
 fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
     let Some(earlier) = earlier() else { return };
     let mut cluster =

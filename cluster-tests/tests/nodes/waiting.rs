@@ -39,9 +39,11 @@ fn an_unadmitted_node_answers_commands_without_data() {
         assert_eq!(client.say("CLIENT SETNAME me"), "OK");
         assert_eq!(client.say("CONFIG SET maxmemory 100mb"), "OK");
         assert!(client.say("INFO").contains("larder_version:"));
-        assert!(client.say("CLUSTER INFO").contains("cluster_state:fail"));
-        let id = client.say("CLUSTER MYID");
-        assert!(client.say("CLUSTER NODES").starts_with(&id));
+        let [info, id, nodes] = ["INFO", "MYID", "NODES"].map(|word| client.say(&format!("CLUSTER {word}")));
+        match port == node.ports().cluster {
+            true => assert!(info.contains("cluster_state:fail") && nodes.starts_with(&id), "{info} {nodes}"),
+            false => assert!(info.contains("cluster support disabled") && nodes == info, "{info} {nodes}"),
+        }
         for data in ["GET k", "SET k v", "DBSIZE", "BLPOP k 0", "WATCH k", "SCAN 0", "WAIT 1 0", "FLUSHALL"] {
             assert_eq!(client.say(data), "CLUSTERDOWN The cluster is down", "{data}");
         }
@@ -130,8 +132,9 @@ fn the_only_survivor_was_restarted_and_is_helped() {
     }
     cluster[2].start_again();
     let mut client = connect(cluster[2].address());
-    assert!(client.say("CLUSTER INFO").contains("cluster_state:fail"));
-    assert_eq!(client.say("CLUSTER NODES").lines().count(), 3);
+    let mut aware = connect((Ipv4Addr::LOCALHOST, cluster[2].ports().cluster).into());
+    assert!(aware.say("CLUSTER INFO").contains("cluster_state:fail"));
+    assert_eq!(aware.say("CLUSTER NODES").lines().count(), 3);
     assert_eq!(client.say("SET k v"), "CLUSTERDOWN The cluster is down");
     let (code, shown) = status(&cluster[2]);
     assert_eq!(code, Some(4), "{shown}");

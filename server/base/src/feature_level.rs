@@ -138,6 +138,10 @@ impl FeatureLevel {
     pub const CONNECTION_ORDER: Self = Self(6);
     /// By default, the client port refuses cluster discovery, and reports the roles that Sentinel names.
     pub const STANDALONE_CLIENT_PORT: Self = Self(6);
+    /// A port that cluster clients see as a replica refuses writes without keys, such as a flush.
+    pub const READ_ONLY_REPLICAS: Self = Self(6);
+    /// The nodes of a cluster that is founded at this level open a replica port by default.
+    pub const DEFAULT_REPLICA_PORT: Self = Self(6);
     /// A request that meets a limit on its replies, or a script one on its memory or its writes, is undone.
     pub const UNDONE_REQUESTS: Self = Self(6);
     /// A leader defers the commands of a pipeline that would take an element away from a blocked client.

@@ -177,6 +177,13 @@ impl Topology {
         self.master(partition) == self.shards.master_above(here).unwrap_or(here)
     }
 
+    /// Whether `here` takes no writes: it is a replica, and serves no slots as their former master either.
+    pub fn is_read_only(&self, here: Endpoint, now_ns: u64) -> bool {
+        let was_master = self.recent(FORMER_MASTER_NS, now_ns).iter().any(|former| former.masters.contains(&here));
+        let is_replica = here.is_replica_port || self.shards.master_above(here).is_some();
+        is_replica && !was_master && !self.shards.masters.contains(&here)
+    }
+
     /// Whether `here` was the master of a partition, or of its slots, less than `age_ns` before boot time `now_ns`.
     pub fn was_master(&self, here: Endpoint, partition: PartitionId, age_ns: u64, now_ns: u64) -> bool {
         let first = || self.slots.range_of(partition).map(|slots| slots.start);
@@ -270,6 +277,16 @@ mod tests {
         assert_eq!([0, 1, 2].map(|id| was_master(id, HISTORY_NS - 1)), [true, false, true]);
         assert!(!was_master(0, HISTORY_NS));
         assert_eq!([0, 1].map(|ns| split.has_just_resigned(NodeNo(1), 1, CHANGE_NS + ns)), [true, false]);
+    }
+
+    #[test]
+    fn a_replica_is_read_only_unless_it_serves_slots() {
+        let (mut failed_over, port) = (topology(&[1, 3]), Endpoint::replica_port(NodeNo(2)));
+        assert_eq!([at(1), at(2), port].map(|here| failed_over.is_read_only(here, CHANGE_NS)), [false, false, true]);
+        (failed_over.shards.masters[0], failed_over.shards.replicas) = (port, vec![(at(1), port)]);
+        failed_over.succeed(&topology(&[1, 3]), CHANGE_NS);
+        let after = |ns| [at(1), port].map(|here| failed_over.is_read_only(here, CHANGE_NS + ns));
+        assert_eq!([after(FORMER_MASTER_NS - 1), after(FORMER_MASTER_NS)], [[false, false], [true, false]]);
     }
 
     #[test]

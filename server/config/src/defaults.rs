@@ -17,8 +17,22 @@ impl Settings {
             "maxmemory-policy" => self.default_policy(),
             "pipeline-order" if self.live().level() >= FeatureLevel::CONNECTION_ORDER => "connection",
             "pipeline-order" => "queues",
+            "cluster-discovery" => self.default_discovery(),
+            "sentinel-replica-role" => self.default_replica_role(),
             _ => SETTINGS[index].default,
         }
+    }
+
+    /// A node that does not know the level yet shows no slots either: a client that probes it would keep to its answer.
+    fn default_discovery(&self) -> &'static str {
+        let is_upgrading = (FeatureLevel::FIRST..FeatureLevel::STANDALONE_CLIENT_PORT).contains(&self.live().level());
+        if is_upgrading { "yes" } else { "sentinel" }
+    }
+
+    /// Without Sentinel clients, a client behind a load balancer might refuse to write to a replica.
+    fn default_replica_role(&self) -> &'static str {
+        let has_port = self.number(setting!("sentinel-port")) != 0;
+        if has_port && self.live().level() >= FeatureLevel::STANDALONE_CLIENT_PORT { "slave" } else { "master" }
     }
 
     fn default_policy(&self) -> &'static str {

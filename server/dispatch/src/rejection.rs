@@ -43,6 +43,8 @@ pub enum Rejection {
     TooFewReplicas,
     /// Another node, at this address, serves the slot.
     Moved(Slot, String),
+    /// A write without keys has reached a port that is shown as a replica.
+    ReadOnly,
     /// No leader was found in time.
     Down,
     /// An earlier write of the pipeline got `Down` or `Uncertain`.
@@ -121,6 +123,7 @@ impl Rejection {
                 return out.error_bytes(&[b"EXECABORT Transaction discarded because of: ", text].concat());
             }
             Self::TooManyClients => "ERR max number of clients reached",
+            Self::ReadOnly => "READONLY You can't write against a read only replica.",
             Self::NoAuth => "NOAUTH Authentication required.",
             Self::DeniedNow => "NOPERM the permissions of this user have changed while the command was waiting",
             Self::NotInTransaction => "ERR Command not allowed inside a transaction",

@@ -322,6 +322,10 @@ impl MetadataState {
         if to <= self.level {
             return Applied::Done;
         }
+        // A founder raises the level before it registers.
+        if self.last_node == NodeNo(0) && to >= FeatureLevel::DEFAULT_REPLICA_PORT {
+            self.founded_at = to;
+        }
         if self.level < FeatureLevel::CLUSTER_SETTINGS && to >= FeatureLevel::CLUSTER_SETTINGS {
             self.declarations.upgraded_through = self.last_node;
         }

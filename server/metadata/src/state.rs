@@ -42,6 +42,9 @@ pub struct MetadataState {
     /// The feature level that all nodes support.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     pub level: FeatureLevel,
+    /// The level at which the cluster was founded, if that is [`FeatureLevel::DEFAULT_REPLICA_PORT`] or later.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub founded_at: FeatureLevel,
     #[serde(default, skip_serializing_if = "KeyPlan::is_default")]
     pub keys: KeyPlan,
     #[serde(default, skip_serializing_if = "Affinity::is_default")]

@@ -184,12 +184,12 @@ async fn serve(
         _ = signals.stop(&settings) => None,
     };
     // The node was asked to stop, and has no leaderships to transfer.
-    let Some(cluster) = started else {
+    let Some(cluster) = started.transpose().map_err(failed)? else {
         tracing::info!("stopping: this node had not joined a cluster yet");
         return Ok(());
     };
-    let cluster = cluster.map_err(failed)?;
     join_settings(&cluster, &waiting).await?;
+    listeners.extend(super::replica_port::open_default(&settings, cluster.state().founded_at, certificates.as_ref()));
     let node = wiring::new_node(&waiting, cluster, &cores, unloaded);
     wiring::start_services(&node, &core).await;
     // Before any client is let in.

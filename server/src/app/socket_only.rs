@@ -22,7 +22,9 @@ const NEED_TCP: [&str; 10] = [
 
 /// Binds the HTTP port, if `http-port` is set.
 pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, ExitError> {
-    let is_set = |name: &&str| settings.find(name).is_some_and(|value| value != default_of(name));
+    let is_closed = |name: &str, value: &str| name == "replica-port" && value == "0";
+    let is_set =
+        |name: &&str| settings.find(name).is_some_and(|value| value != default_of(name) && !is_closed(name, &value));
     if let Some(name) = NEED_TCP.into_iter().find(is_set) {
         return Err(misconfigured(format!(
             "{name}: with port 0 and unixsocket, a node runs alone and serves only its socket. Set port, or omit {name}"

@@ -38,7 +38,9 @@ impl Nodes {
         let directory = self.directory.path().join(ports.client.to_string());
         let log = File::create(directory.with_extension("log")).expect("a log file");
         let mut command = larder();
-        command.args(["serve", "--compression", "always", "--save", "", "--data-dir"]).arg(directory);
+        command
+            .args(["serve", "--compression", "always", "--save", "", "--replica-port", "0", "--data-dir"])
+            .arg(directory);
         let Ports { client, cluster, peer, http } = ports;
         for (flag, port) in
             [("--port", client), ("--cluster-port", cluster), ("--peer-port", peer), ("--http-port", http)]

@@ -139,11 +139,30 @@ fn the_cluster_port_sends_clients_to_the_master() {
 }
 
 #[test]
+fn by_default_the_client_port_shows_no_slots_and_names_the_remedies() {
+    let node = Node::start(&[]);
+    let (mut plain, mut aware) = (node.connect(), node.connect_cluster());
+    for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "CLUSTER INFO"] {
+        let refusal = plain.say(command);
+        let remedies = refusal.strip_prefix("-ERR This instance has cluster support disabled: ").unwrap();
+        assert!(
+            remedies.contains("cluster port 127.0.0.1:") && remedies.ends_with("cluster-discovery yes"),
+            "{refusal}"
+        );
+    }
+    assert_eq!(plain.say("CLUSTER KEYSLOT a"), aware.say("CLUSTER KEYSLOT a"));
+    assert_eq!(plain.say("READONLY"), "+OK");
+    assert!(!plain.say("SENTINEL HELP").starts_with('-'));
+    assert_eq!(plain.say("CONFIG SET cluster-discovery yes"), "+OK");
+    assert_eq!(plain.say("CLUSTER SLOTS"), aware.say("CLUSTER SLOTS"));
+}
+
+#[test]
 fn the_client_port_can_pass_for_a_standalone_redis() {
     let node = Node::start(&[("cluster-discovery", "no")]);
     let (mut plain, mut aware) = (node.connect(), node.connect_cluster());
     for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER HELP", "READONLY", "ASKING"] {
-        assert_eq!(plain.say(command), "-ERR This instance has cluster support disabled");
+        assert!(plain.say(command).starts_with("-ERR This instance has cluster support disabled"), "{command}");
         assert!(!aware.say(command).starts_with('-'), "{command}");
     }
     assert!(plain.say("SENTINEL MASTERS").starts_with("-ERR unknown command 'SENTINEL'"));

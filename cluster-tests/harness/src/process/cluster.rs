@@ -109,12 +109,12 @@ impl Cluster {
 
     /// The slot map, as `node` reports it.
     pub fn slots(&self, node: usize) -> io::Result<Vec<SlotRange>> {
-        slot_ranges(&mut self.nodes[node].connect()?)
+        slot_ranges(&mut self.nodes[node].connect_to_cluster_port()?)
     }
 
     /// The leaders of the slots, as `node` reports them.
     pub fn leaders(&self, node: usize) -> io::Result<Vec<SlotRange>> {
-        leader_ranges(&mut self.nodes[node].connect()?)
+        leader_ranges(&mut self.nodes[node].connect_to_cluster_port()?)
     }
 
     /// The node that leads the most slots, as node 0 reports it.

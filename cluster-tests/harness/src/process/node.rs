@@ -47,13 +47,24 @@ pub struct NodeSite {
     pub program: Option<PathBuf>,
     /// Its ports; the default is free ones.
     pub ports: Option<Ports>,
+    /// Its replica port, unless its flags name one; `None` leaves that to the node. The default is 0, for none: the
+    /// node's own choice may be a port that another test has reserved.
+    pub replica_port: Option<u16>,
     /// The commands that panic, as rules of `larder-under-test`. Without any, a panic fails the test.
     pub panics: &'static str,
 }
 
 impl Default for NodeSite {
     fn default() -> Self {
-        Self { host: Ipv4Addr::LOCALHOST, launcher: Vec::new(), data: None, program: None, ports: None, panics: "" }
+        Self {
+            host: Ipv4Addr::LOCALHOST,
+            launcher: Vec::new(),
+            data: None,
+            program: None,
+            ports: None,
+            replica_port: Some(0),
+            panics: "",
+        }
     }
 }
 
@@ -132,6 +143,9 @@ impl Node {
         ] {
             command.args([flag, &port.to_string()]);
         }
+        if !self.options.flags.iter().any(|flag| flag == "--replica-port") {
+            command.args(self.options.place.replica_port.map(|port| format!("--replica-port={port}")));
+        }
         for peer in &self.options.join {
             command.args(["--join", &peer.to_string()]);
         }
@@ -202,6 +216,11 @@ impl Node {
     /// A connection to its client port.
     pub fn connect(&self) -> io::Result<Client> {
         Client::connect(self.address(), REPLY_TIMEOUT)
+    }
+
+    /// A connection to its cluster port.
+    pub fn connect_to_cluster_port(&self) -> io::Result<Client> {
+        Client::connect((self.options.place.host, self.ports.cluster).into(), REPLY_TIMEOUT)
     }
 
     /// Requests a path from its HTTP port; returns the status and the body.

@@ -55,8 +55,7 @@ fn sentinel_clients_work_through_a_rolling_restart_and_a_crash() {
     std::sync::LazyLock::force(&TOOLS);
     let port = free_ports(1)[0].to_string();
     let places = (1..=3).map(|last| NodeSite { host: [127, 0, 0, last].into(), ..NodeSite::default() });
-    let flags =
-        ["--sentinel-port", &port, "--requirepass", PASSWORD, "--sentinel-replica-role", "slave", "--partitions", "3"];
+    let flags = ["--sentinel-port", &port, "--requirepass", PASSWORD, "--partitions", "3"];
     let mut cluster = Cluster::start_at(places.collect(), &flags);
     let sentinels: Vec<String> = (1..=3).map(|last| format!("127.0.0.{last}:{port}")).collect();
     let run = |words: &[&str]| {

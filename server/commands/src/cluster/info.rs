@@ -13,6 +13,7 @@ pub(super) static INFO: CommandSpec = CommandSpec {
     name: "info",
     arity: Arity::Exactly(2),
     summary: "Report whether all slots are served, and by how many nodes.",
+    differs: "The client port refuses it, unless `cluster-discovery` is `yes`.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(info)),

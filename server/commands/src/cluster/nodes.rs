@@ -21,7 +21,7 @@ pub(super) static NODES: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "List the nodes with their slots, as text.",
     complexity: "O(N), N nodes",
-    differs: "A cluster port and a replica port each have a line. On the client port StackExchange.Redis gets the error of a server without a cluster.",
+    differs: "A cluster port and a replica port each have a line. The client port refuses it, unless `cluster-discovery` is `yes` and the client is not StackExchange.Redis.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(nodes)),
@@ -56,7 +56,7 @@ pub(super) static REPLICAS: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "node-id",
     summary: "List the replicas of a node.",
-    differs: "Empty without `replica-port`.",
+    differs: "Replicas are the replica ports.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(replicas)),
@@ -181,6 +181,7 @@ mod tests {
     fn stack_exchange_sees_no_cluster_on_the_client_port() {
         let node = StubNode::new();
         *node.topology.lock() = Arc::new(topology(1, &[1]));
+        node.run(&mut node.connect(PortKind::Client), "CONFIG SET cluster-discovery yes");
         for labelled in ["CLIENT SETINFO LIB-NAME SE.Redis", "CLIENT SETNAME web1(SE.Redis-v2.8.0)"] {
             let mut session = node.connect(PortKind::Client);
             assert!(node.run(&mut session, "CLUSTER NODES").starts_with('$'));

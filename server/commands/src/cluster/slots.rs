@@ -18,7 +18,7 @@ pub(super) static SLOTS: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "List ranges of slots with the node that serves each.",
     complexity: "O(N), N partitions",
-    differs: "Names cluster ports, also when asked on the client port. There are replicas only with `replica-port`.",
+    differs: "The client port refuses it, unless `cluster-discovery` is `yes`. Replicas are the replica ports.",
     deprecated: Some(Deprecated { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
@@ -32,7 +32,7 @@ pub(super) static SHARDS: CommandSpec = CommandSpec {
     since: "7.0.0",
     summary: "List the shards with their slots and nodes.",
     complexity: "O(N), N nodes",
-    differs: "One shard per node. There are replicas only with `replica-port`.",
+    differs: "The client port refuses it, unless `cluster-discovery` is `yes`. One shard per node, whose replica is a replica port.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(&OnConnection(shards)),
@@ -129,7 +129,7 @@ mod tests {
     fn slots_and_shards_show_the_cluster_port() {
         let node = StubNode::new();
         *node.topology.lock() = Arc::new(topology(3, &[1, 2, 1, 2]));
-        let mut session = node.connect(PortKind::Client);
+        let mut session = node.connect(PortKind::Cluster);
         let slots = node.run(&mut session, "CLUSTER SLOTS");
         let first = format!(
             "*4\r\n*3\r\n:0\r\n:4095\r\n*4\r\n$9\r\n127.0.0.1\r\n:7379\r\n$40\r\n{}\r\n*0\r\n",

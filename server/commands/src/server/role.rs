@@ -15,7 +15,7 @@ pub static ROLE: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE).union(Flags::FAST),
     since: "2.8.12",
     summary: "Get the role of this node, for Sentinel clients.",
-    differs: "`master` with offset 0 and no replicas, except after REPLICAOF, with `sentinel-replica-role slave`, or on a port that CLUSTER NODES shows as a replica.",
+    differs: "`master` with offset 0 and no replicas, except after REPLICAOF, at a node that SENTINEL lists as a replica (see `sentinel-replica-role`), or on a port that CLUSTER NODES shows as a replica.",
     categories: &["@admin", "@dangerous"],
     handler: Handler::Connection(&OnConnection(role)),
     ..SERVER

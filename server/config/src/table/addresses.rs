@@ -41,19 +41,20 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting(
         "replica-port",
         Kind::Port,
-        "0",
+        "",
         Start,
         "PORT",
-        "Port that cluster clients see as a replica of another node, and that takes over its slots; 0: none",
+        "Port that cluster clients see as a replica of another node, and that takes over its slots; 0: none [default: \
+         port + 3000, unless advertise-cluster has another port than cluster-port, or the cluster is older than 0.6]",
     ),
     setting(
         "cluster-discovery",
-        Kind::YesNo,
-        "yes",
+        Kind::OneOf(&["sentinel", "yes", "no"]),
+        "",
         Runtime,
-        "YES|NO",
-        "Whether cluster and Sentinel clients can start from the client port. no: it refuses CLUSTER and SENTINEL, as a \
-         standalone Redis does",
+        "SENTINEL|YES|NO",
+        "Which clients can start from the client port. sentinel: Sentinel clients, but CLUSTER SLOTS, SHARDS, NODES and \
+         INFO are refused. yes: cluster clients, too. no: all of CLUSTER and SENTINEL is refused [default: sentinel]",
     ),
     setting("peer-port", Kind::Port, "", Start, "PORT", "Port for the other nodes [default: port + 10000]"),
     setting(

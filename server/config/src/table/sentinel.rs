@@ -32,10 +32,11 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting(
         "sentinel-replica-role",
         Kind::OneOf(&["master", "slave"]),
-        "master",
+        "",
         Shared,
         "MASTER|SLAVE",
         "Role in ROLE and INFO of the nodes that SENTINEL lists as replicas. slave: for clients that go by these \
-         roles, such as StackExchange.Redis; a node whose role changes then closes its connections",
+         roles, such as StackExchange.Redis; a node whose role changes then closes its connections [default: slave \
+         with a sentinel-port, else master]",
     ),
 ];

@@ -45,6 +45,8 @@ pub struct Clients {
     pub scripts: Arc<Scripts>,
     /// What clients of Redis Sentinel are told.
     pub sentinel: Sentinel,
+    /// Whether this node has shown the slots to a client, so that cluster clients seem to be in use.
+    pub has_shown_slots: std::sync::atomic::AtomicBool,
     /// What mirrors have reported, to any node.
     pub mirrors: Arc<Mirrors>,
     pub searches: SearchState,

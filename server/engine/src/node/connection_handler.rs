@@ -2,22 +2,16 @@
 
 use super::NodePort;
 use super::session::Session;
-use crate::Family;
-use crate::client::PortKind;
 use crate::exec::containment::error_of;
 use crate::flow::Flow;
 use crate::spec::ConnectionHandler;
 use crate::{CommandError, CommandSpec, Handler};
 use larder_base::panics::{self, injection};
-use larder_config::setting;
 use larder_protocol::{Args, ReplyBuffer};
 use std::any::Any;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
-
-/// What a standalone Redis answers to the commands of Redis Cluster.
-pub const NO_CLUSTER: CommandError = CommandError::text("ERR This instance has cluster support disabled");
 
 /// The context of a connection handler.
 pub struct ConnectionContext<'a> {
@@ -54,8 +48,8 @@ impl OnConnection {
         out: &mut ReplyBuffer,
     ) -> Result<Flow, CommandError> {
         let Self(handler) = Self::of(spec).expect("the command runs on the connection");
-        if spec.is_discovery && context.session.port == PortKind::Client {
-            check_discovery(spec, context, args)?;
+        if spec.is_discovery {
+            super::discovery::check(spec, context, args)?;
         }
         let fail = move |caught| {
             panics::count(spec.name, 0);
@@ -73,25 +67,4 @@ impl OnConnection {
             })
         }))))
     }
-}
-
-/// Fails as a standalone Redis does, if the client port is to pass for one.
-#[cold]
-fn check_discovery(spec: &CommandSpec, context: &ConnectionContext<'_>, args: Args<'_>) -> Result<(), CommandError> {
-    if context.node.settings().get(setting!("cluster-discovery")) == "yes" {
-        return Ok(());
-    }
-    Err(match spec.family {
-        Family::Cluster => NO_CLUSTER,
-        _ => {
-            let (name, subcommand) = (&args[0], &args[1]);
-            CommandError::repeating(&[
-                b"ERR unknown command '",
-                name,
-                b"', with args beginning with: '",
-                subcommand,
-                b"' ",
-            ])
-        }
-    })
 }

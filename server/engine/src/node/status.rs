@@ -146,6 +146,9 @@ pub struct NodeReport {
     /// Whether one of its Sentinel clients needs `sentinel-replica-role slave`, which is not set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_replica_role: bool,
+    /// What its cluster and Sentinel clients need, now or once the upgrade is finished.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub client_notes: Vec<String>,
     /// Its setting `maxmemory`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxmemory: Option<u64>,

@@ -103,23 +103,31 @@ impl ClientExecutor {
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
-            if self.runner.session.readonly {
+            if self.runner.cluster.is_some() {
                 candidate.entry = redirects::script_at_replica(&self.runner, candidate);
             } else if self.runner.session.is_rest {
                 candidate.entry = entry.for_rest(self.runner.dispatcher.node.level());
             }
         }
         if self.runner.cluster.is_some()
-            && !self.continues_transaction(candidate)
-            && let Some(moved) = redirects::redirect(&mut self.runner, candidate)
+            && let Some(rejection) = self.misdirection(candidate)
         {
-            self.reject(entry, moved, args, out);
+            self.reject(entry, rejection, args, out);
             return Some(Next::Done);
         }
         if self.is_paused(candidate.entry, args) {
             return Some(Next::Retry(Prerequisite::EndOfPause { writes: self.writes(candidate.entry, args) }));
         }
         None
+    }
+
+    /// Why the port that a cluster client has chosen does not serve a command.
+    #[inline]
+    fn misdirection(&mut self, candidate: &Candidate<'_>) -> Option<Rejection> {
+        match redirects::refuse_at_replica(&self.runner, candidate) {
+            None if !self.continues_transaction(candidate) => redirects::redirect(&mut self.runner, candidate),
+            refusal => refusal,
+        }
     }
 
     /// Whether a command belongs to a transaction that this port has begun to serve. That stays if its slot moves.

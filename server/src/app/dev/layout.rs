@@ -10,7 +10,7 @@ use std::path::Path;
 /// Seconds that each node waits for its stop permit. All nodes stop together, so only the first gets one, and the
 /// others would wait in vain.
 const GRACE_SECONDS: &str = "1";
-/// Ports that are closed unless they are set.
+/// Ports that a node can do without. They are checked only if they are set.
 const OPTIONAL_PORTS: [&str; 4] = ["tls-port", "replica-port", "sentinel-port", "memcached-port"];
 
 pub(in crate::app) fn command() -> Command {

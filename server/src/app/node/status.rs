@@ -133,6 +133,7 @@ impl Node {
             hidden_database,
             needs_replica_role: self.clients.sentinel.has_role_reader.load(std::sync::atomic::Ordering::Relaxed)
                 && !larder_engine::sentinel::reports_roles(&self.settings),
+            client_notes: crate::app::client_notes::of(self),
             maxmemory,
             hit_forecast,
             protection: super::protection::report(self),

@@ -8,7 +8,7 @@ use crate::{ExitError, failed};
 use larder_base::clock;
 use larder_base::text::Text;
 use larder_commands::cluster::larder::Status;
-use larder_config::{Change, SETTINGS, Setting};
+use larder_config::{Change, Kind, SETTINGS, Setting};
 use larder_rdb::file_writer::FileWriter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -57,10 +57,10 @@ impl Manifest {
     pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, ExitError> {
         let mut settings = BTreeMap::new();
         for setting in SETTINGS.iter().filter(|setting| is_cluster_wide(setting)) {
-            // CONFIG GET shows a policy even if none was chosen.
-            let value = match setting.name {
-                name @ "maxmemory-policy" => status.settings.values.get(name).cloned().unwrap_or_default(),
-                name => client.setting(name).await?,
+            // CONFIG GET shows a derived default, such as a policy, as if it had been chosen.
+            let value = match setting.default.is_empty() && matches!(setting.kind, Kind::OneOf(_) | Kind::YesNo) {
+                true => status.settings.values.get(setting.name).cloned().unwrap_or_default(),
+                false => client.setting(setting.name).await?,
             };
             if value != setting.default {
                 settings.insert(setting.name.to_owned(), value);

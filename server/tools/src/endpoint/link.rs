@@ -68,8 +68,10 @@ impl Instance {
         self.general.contains("_mode:cluster")
     }
 
+    /// Whether it follows another server. A Larder node that reports the role only for Sentinel clients does not.
     pub fn is_replica(&self) -> bool {
-        self.replication.contains("role:slave")
+        let follows = !self.is_larder() || self.replication.contains("slave_read_repl_offset:");
+        self.replication.contains("role:slave") && follows
     }
 
     /// Whether this is the same process (for Larder, cluster) as `earlier`, and has lost none of its writes.

@@ -6,6 +6,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::topology::NOT_MEMBER;
 use larder_engine::node::plan::{replicas as counted, size, time};
 use larder_engine::node::{DatabaseMemory, FollowState, Repair, ReplicationSource};
+use std::collections::BTreeSet;
 
 impl Status {
     /// Describes the progress of an upgrade, if one is in progress.
@@ -86,6 +87,11 @@ impl Status {
             .then(|| text.to_owned())
     }
 
+    /// What nodes say of their cluster and Sentinel clients, each text once.
+    fn client_notes(&self) -> BTreeSet<String> {
+        self.nodes.iter().flat_map(|node| &node.load).flat_map(|load| load.report.client_notes.clone()).collect()
+    }
+
     /// Says if `on-partition-loss miss` waits for more nodes.
     fn loss_note(&self) -> Option<String> {
         let is_small = self.nodes.iter().filter(|node| !node.is_gone()).count() < 3;
@@ -112,6 +118,7 @@ impl Status {
             .map(note)
             .chain(self.nodes.iter().filter(|node| node.cordoned).map(|node| self.cordon_note(node)))
             .chain(self.setting_notes())
+            .chain(self.client_notes())
             .chain(self.rollout_note())
             .chain(self.loss_note())
             .chain(self.protection.notes(self.wants_misses()))

@@ -3,6 +3,7 @@
 
 use super::super::gates::{Candidate, Keys, is_script_without_keys};
 use super::Runner;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::shards::{Endpoint, PIPELINE_NS};
 use larder_base::topology::Topology;
 use larder_cluster::routing::routes::Routes;
@@ -68,6 +69,19 @@ fn serves_reads(runner: &Runner, place: Place) -> bool {
     (is_shown || !runner.dispatcher.partition(place.partition).is_absent()) && !view.topology.is_leaving(view.here.node)
 }
 
+/// Whether this port refuses the writes that have no keys, and so no master to be redirected to.
+fn is_read_only(runner: &Runner) -> bool {
+    runner.cluster.as_ref().is_some_and(|view| view.topology.is_read_only(view.here, runner.cached.now.boot_ns))
+        && runner.dispatcher.node.level() >= FeatureLevel::READ_ONLY_REPLICAS
+}
+
+/// READONLY, if a write without keys, such as a flush, has reached a replica.
+#[inline]
+pub(in super::super) fn refuse_at_replica(runner: &Runner, candidate: &Candidate<'_>) -> Option<Rejection> {
+    let is_keyless_write = candidate.keys == Keys::None && candidate.entry.has(Flags::WRITE);
+    (is_keyless_write && is_read_only(runner)).then_some(Rejection::ReadOnly)
+}
+
 /// MOVED, if a command is for another server.
 pub(in super::super) fn redirect(runner: &mut Runner, candidate: &Candidate<'_>) -> Option<Rejection> {
     let (place, target) = elsewhere(runner, candidate)?;
@@ -82,12 +96,20 @@ pub(in super::super) fn redirect(runner: &mut Runner, candidate: &Candidate<'_>)
 /// Whether this port is a replica for the command's keys, and accepts only reads of them.
 pub(in super::super) fn is_at_replica(runner: &Runner, candidate: &Candidate<'_>) -> bool {
     runner.session.readonly && elsewhere(runner, candidate).is_some_and(|(place, _)| serves_reads(runner, place))
+        || is_keyless_at_replica(runner, candidate)
+}
+
+fn is_keyless_at_replica(runner: &Runner, candidate: &Candidate<'_>) -> bool {
+    is_script_without_keys(candidate) && is_read_only(runner)
 }
 
 /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
-/// writes.
+/// writes, and has keys by which it is redirected.
 pub(in super::super) fn script_at_replica(runner: &Runner, candidate: &Candidate<'_>) -> &'static CommandEntry {
     let (entry, dispatcher) = (candidate.entry, &runner.dispatcher);
+    if is_keyless_at_replica(runner, candidate) {
+        return entry.read_only_script();
+    }
     if !is_at_replica(runner, candidate) {
         return entry;
     }
