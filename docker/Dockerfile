@@ -24,7 +24,7 @@ USER larder
 WORKDIR /data
 VOLUME /data
 # Client, cluster, peer, HTTP.
-EXPOSE 6379 7379 16379 8379
+EXPOSE 6379 7379 9379 16379 8379
 # Liveness of this node alone. Readiness is /readyz on the HTTP port.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 \
     CMD ["larder", "health"]

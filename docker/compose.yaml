@@ -5,8 +5,8 @@
 #
 # The nodes may start in any order: all have the same --join list, whose first node founds the cluster.
 #
-# Any Redis client may use 127.0.0.1:6379, 6380 or 6381. A cluster-aware client learns the names node-1, node-2 and
-# node-3: run it in the network `larder`, or set --advertise-cluster to addresses that it can reach.
+# Any Redis client may use 127.0.0.1:6379, 6380 or 6381. A cluster-aware client starts from node-1:7379, and
+# learns the ports 7379 and 9379 of node-1, node-2 and node-3: run it in the network `larder`.
 name: larder
 
 x-node: &node

@@ -32,6 +32,7 @@ spec:
   ports:
     - {name: client, port: 6379}
     - {name: cluster, port: 7379}
+    - {name: replica, port: 9379}
     - {name: peer, port: 16379}
     - {name: http, port: 8379}
 ---
@@ -124,6 +125,7 @@ spec:
           ports:
             - {name: client, containerPort: 6379}
             - {name: cluster, containerPort: 7379}
+            - {name: replica, containerPort: 9379}
             - {name: peer, containerPort: 16379}
             - {name: http, containerPort: 8379}
           resources:

@@ -49,11 +49,12 @@ auth:
   usersSecret: ""
 
 # Whether cluster clients see a replica of each master, at port 7380. Redisson and reads from replicas need it.
-replicaPort: false
+# Default: true in a new release. An upgraded one keeps what it had, since a NetworkPolicy may not know the port.
+replicaPort: null
 
 sentinel:
-  # Whether nodes answer clients that are configured for Redis Sentinel at port 26379. Also set
-  # config.sentinel-replica-role to slave, unless clients that check a server's role use port 6379 of the Service.
+  # Whether nodes answer clients that are configured for Redis Sentinel at port 26379. All but the named master then
+  # report role:slave. Set config.sentinel-replica-role to master if clients that check this use port 6379.
   enabled: false
   # Whether that port needs a password, which is not that of the data.
   password: false

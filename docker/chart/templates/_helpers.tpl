@@ -63,11 +63,21 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
+{{/* Not empty if the nodes have a replica port. Unless the values say, an existing release keeps what it has. */}}
+{{- define "larder.hasReplicaPort" -}}
+{{- if kindIs "bool" .Values.replicaPort -}}
+  {{- ternary "yes" "" .Values.replicaPort -}}
+{{- else -}}
+  {{- $present := (lookup "v1" "ConfigMap" .Release.Namespace (include "larder.name" .)).data | default dict -}}
+  {{- if or (empty $present) (contains "replica-port = 7380" (get $present "larder.toml")) -}}yes{{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* The ports for clients, by name. */}}
 {{- define "larder.clientPorts" -}}
 client: 6379
 cluster: 7379
-{{- if .Values.replicaPort }}
+{{- if include "larder.hasReplicaPort" . }}
 replica: 7380
 {{- end }}
 {{- if .Values.sentinel.enabled }}
@@ -127,9 +137,7 @@ sentinel: 26379
 {{- if and (not .Values.persistence.enabled) (not (hasKey .Values.config "save")) -}}
   {{- $_ = set $settings "save" "" -}}
 {{- end -}}
-{{- if .Values.replicaPort -}}
-  {{- $_ = set $settings "replica-port" 7380 -}}
-{{- end -}}
+{{- $_ = set $settings "replica-port" (ternary 0 7380 (empty (include "larder.hasReplicaPort" .))) -}}
 {{- if .Values.sentinel.enabled -}}
   {{- $_ = set $settings "sentinel-port" 26379 -}}
 {{- end -}}
