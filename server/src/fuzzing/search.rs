@@ -23,6 +23,7 @@ pub(super) fn run(input: &[u8]) {
     }
     for dialect in [1, 2] {
         let options = QueryOptions {
+            level: larder_base::feature_level::FeatureLevel::NEWEST,
             dialect,
             parameters: &[(b"v", b"abcd"), (b"k", b"3"), (b"text", text)],
             is_verbatim: input.len().is_multiple_of(2),

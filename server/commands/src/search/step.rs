@@ -99,7 +99,7 @@ impl<'a> Step<'a> {
             id if id == queries::TAGVALS.id => Kind::TagValues,
             _ => Kind::Info,
         };
-        let request = Request::parse(&record, kind, args.from(1)).map_err(failed)?;
+        let request = Request::parse(&record, kind, args.from(1), identity.level).map_err(failed)?;
         Ok(Self { request, record, deadline_ns: 0, identity, args })
     }
 

@@ -125,8 +125,8 @@ impl Parser<'_> {
             return Ok(pattern);
         }
         let has_open_start = self.input.eat("*");
-        let tag = if let Some(value) = self.input.parameter()? {
-            value.into()
+        let tag = if let Some(value) = self.input.term_parameter()? {
+            value
         } else if let Some(quoted) = self.input.quoted()? {
             text::unescape(quoted)
         } else {

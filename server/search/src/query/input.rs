@@ -3,6 +3,7 @@
 use super::{QUERY_BYTES_MAX, QueryOptions};
 use crate::text::{self, excerpt};
 use crate::{Error, Result};
+use larder_base::feature_level::FeatureLevel;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ pub(super) struct Input<'a> {
     pub rest: &'a [u8],
     length: usize,
     dialect: u8,
+    level: FeatureLevel,
     parameters: BTreeMap<&'a [u8], &'a [u8]>,
     /// How many more bytes may be substituted, so that repeating a large parameter cannot multiply the work.
     budget: usize,
@@ -31,7 +33,14 @@ impl<'a> Input<'a> {
             }
             budget += 2 * value.len();
         }
-        Ok(Self { rest: query, length: query.len(), dialect: options.dialect, parameters, budget })
+        Ok(Self {
+            rest: query,
+            length: query.len(),
+            dialect: options.dialect,
+            level: options.level,
+            parameters,
+            budget,
+        })
     }
 
     pub fn offset(&self) -> usize {
@@ -173,8 +182,23 @@ impl<'a> Input<'a> {
     }
 
     /// The value of a parameter, if one comes next.
-    pub fn parameter(&mut self) -> Result<Option<&'a [u8]>> {
+    fn parameter(&mut self) -> Result<Option<&'a [u8]>> {
         self.rest.starts_with(b"$").then(|| self.blob()).transpose()
+    }
+
+    /// The value of a parameter as a word or a tag, if one comes next. As in Redis, a backslash is removed before
+    /// punctuation or a space, and stays before anything else.
+    pub fn term_parameter(&mut self) -> Result<Option<Cow<'a, [u8]>>> {
+        let Some(mut rest) = self.parameter()? else { return Ok(None) };
+        if self.level < FeatureLevel::ESCAPED_PARAMETERS || !rest.contains(&b'\\') {
+            return Ok(Some(rest.into()));
+        }
+        let is_escapable = |byte: &u8| byte.is_ascii_punctuation() || matches!(byte, b' ' | b'\t'..=b'\r');
+        let plain = std::iter::from_fn(|| {
+            let byte = rest.split_off_first()?;
+            if *byte == b'\\' && rest.first().is_some_and(is_escapable) { rest.split_off_first() } else { Some(byte) }
+        });
+        Ok(Some(plain.copied().collect()))
     }
 
     /// A number, a name or a parameter, in brackets or in an attribute.

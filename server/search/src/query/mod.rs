@@ -13,6 +13,7 @@ pub use restrictions::Restriction;
 
 use crate::FieldNo;
 use crate::vector::Probe;
+use larder_base::feature_level::FeatureLevel;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub struct QueryOptions<'a> {
     pub is_in_order: bool,
     pub slop: Option<u32>,
     pub restrictions: &'a [Restriction<'a>],
+    /// The same on all nodes that parse the command.
+    pub level: FeatureLevel,
 }
 
 pub struct Query {

@@ -242,8 +242,8 @@ impl Parser<'_> {
             distance += 1;
         }
         let has_open_start = distance == 0 && self.input.eat_adjacent("*");
-        let parameter = self.input.parameter()?;
-        let word = match parameter {
+        let parameter = self.input.term_parameter()?;
+        let word = match &parameter {
             Some(value) => text::fold(value).into_owned(),
             None => text::fold(&self.word()?).into_owned(),
         };

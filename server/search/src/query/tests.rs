@@ -2,6 +2,8 @@ use super::*;
 use crate::text::{self, StopWords};
 use proptest::prelude::*;
 
+use larder_base::feature_level::FeatureLevel;
+
 const SCHEMA: &str = "SCHEMA p TEXT q TEXT INDEXEMPTY t TAG c TAG CASESENSITIVE INDEXEMPTY INDEXMISSING n NUMERIC \
     g GEO v VECTOR HNSW 6 TYPE UINT8 DIM 2 DISTANCE_METRIC L2 x TEXT NOINDEX";
 /// The names of the fields.
@@ -13,6 +15,7 @@ const DIALECT_2: QueryOptions<'_> = QueryOptions {
     is_in_order: false,
     slop: None,
     restrictions: &[],
+    level: FeatureLevel::NEWEST,
 };
 const DIALECT_1: QueryOptions<'_> = QueryOptions { dialect: 1, ..DIALECT_2 };
 
@@ -91,6 +94,20 @@ fn queries_of_redisvl_langchain_and_litellm() {
         ("@p:(%%engine%% | *eer | *gin*) ismissing(@c)", "and(or(p:engine%2 p:*eer p:*gin*) Missing(3))"),
     ];
     check(DIALECT_2, &cases);
+}
+
+#[test]
+fn escapes_are_removed_from_the_words_and_tags_of_parameters() {
+    let parameters: &[(&[u8], &[u8])] =
+        &[(b"mail", br"a\@b\.c"), (b"city", br"x\ y"), (b"path", br"c:\dir\\\"), (b"glob", br"a\*b*")];
+    let cases = [
+        ("@t:{$mail|$city}", "t:<a@b.c>/<x y>"),
+        ("@t:{$path}", r"t:<c:\\dir\\\\>"),
+        ("@p:$mail*", "p:a@b.c*"),
+        ("@t:{w'$glob'}", "t:a*b%"),
+    ];
+    check(QueryOptions { parameters, ..DIALECT_2 }, &cases);
+    check(QueryOptions { parameters, level: FeatureLevel::FIFTH, ..DIALECT_2 }, &[("@t:{$city}", r"t:<x\\ y>")]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use super::source::Source;
 use crate::query::{Filter, Query, QueryOptions};
 use crate::schema::Schema;
 use crate::{Error, Result};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::search_catalog::IndexRecord;
 use larder_protocol::Args;
 use std::cell::RefCell;
@@ -36,6 +37,7 @@ pub struct Request {
     pub(super) cursor: Option<CursorOptions>,
     pub(super) needs_statistics: bool,
     query: Option<Query>,
+    level: FeatureLevel,
     timeout: Option<Duration>,
 }
 
@@ -51,14 +53,17 @@ thread_local! {
 
 impl Request {
     /// `args` are those after the name of the index.
-    pub fn parse(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>) -> Result<Arc<Self>> {
+    pub fn parse(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>, level: FeatureLevel) -> Result<Arc<Self>> {
         RECENT.with_borrow_mut(|recent| {
             for Recent { arguments, request } in recent.iter() {
-                if Arc::ptr_eq(&request.record, record) && request.kind == kind && args.iter().eq(arguments) {
+                if Arc::ptr_eq(&request.record, record)
+                    && (request.kind, request.level) == (kind, level)
+                    && args.iter().eq(arguments)
+                {
                     return Ok(request.clone());
                 }
             }
-            let request = Arc::new(Self::new(record, kind, args)?);
+            let request = Arc::new(Self::new(record, kind, args, level)?);
             if args.iter().map(|argument| size_of::<Vec<u8>>() + argument.len()).sum::<usize>() <= RECENT_BYTES_MAX {
                 let arguments = args.iter().map(<[u8]>::to_vec).collect();
                 recent.truncate(RECENT_MAX - 1);
@@ -68,7 +73,7 @@ impl Request {
         })
     }
 
-    fn new(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>) -> Result<Self> {
+    fn new(record: &Arc<IndexRecord>, kind: Kind, args: Args<'_>, level: FeatureLevel) -> Result<Self> {
         let (schema, defaults) =
             (Schema::of(record)?, Options { timeout: Some(TIMEOUT_DEFAULT), ..Options::default() });
         let (options, plan, query) = match (kind, args.get(0)) {
@@ -83,7 +88,7 @@ impl Request {
             (Kind::Search | Kind::Aggregate, _) => {
                 let options = Options::parse(kind, args)?;
                 let Options { dialect, ref parameters, is_verbatim, is_in_order, slop, ref restrictions, .. } = options;
-                let how = QueryOptions { dialect, parameters, is_verbatim, is_in_order, slop, restrictions };
+                let how = QueryOptions { dialect, parameters, is_verbatim, is_in_order, slop, restrictions, level };
                 let query = Query::parse(options.query, &schema, how)?;
                 let plan = Plan::new(kind, &schema, &query, &options)?;
                 (options, plan, Some(query))
@@ -98,7 +103,18 @@ impl Request {
             }
         }
         let Options { omits_content, cursor, timeout, .. } = options;
-        Ok(Self { record: record.clone(), schema, kind, plan, omits_content, cursor, needs_statistics, query, timeout })
+        Ok(Self {
+            record: record.clone(),
+            schema,
+            kind,
+            plan,
+            omits_content,
+            cursor,
+            needs_statistics,
+            query,
+            timeout,
+            level,
+        })
     }
 
     /// `None` for FT.INFO.

@@ -69,7 +69,12 @@ impl Cluster {
             ranges.push((buffer.len() as u32, (buffer.len() + word.len()) as u32));
             buffer += &word.replace('#', " ");
         }
-        Request::parse(&self.record, kind, Args::new(buffer.as_bytes(), &ranges))
+        Request::parse(
+            &self.record,
+            kind,
+            Args::new(buffer.as_bytes(), &ranges),
+            larder_base::feature_level::FeatureLevel::NEWEST,
+        )
     }
 
     fn answer(&mut self, partition: usize, request: &Arc<Request>, header: &[u8]) -> Result<Vec<u8>> {

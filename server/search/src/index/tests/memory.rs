@@ -108,6 +108,7 @@ fn with_texts(schema: &str) -> (Replica, Arc<IndexRecord>) {
 
 fn parse(record: &IndexRecord, text: &str) -> Query {
     let options = QueryOptions {
+        level: larder_base::feature_level::FeatureLevel::NEWEST,
         dialect: 2,
         parameters: &[],
         is_verbatim: false,
