@@ -87,6 +87,7 @@ fn the_slow_log_and_lookups_go_by_the_client() {
         entries.filter(|(_, args)| args[0].text() == "GET").map(|(id, args)| (id, args[1].text())).collect::<Vec<_>>()
     });
     assert!(logs.iter().all(|log| *log == logs[0]) && logs[0].is_sorted_by(|one, next| one.0 < next.0), "{logs:?}");
+    assert!(logs[0].iter().all(|(id, _)| *id < 10_000), "{logs:?}");
     assert_eq!(logs[0].iter().map(|(_, key)| key.clone()).collect::<Vec<_>>(), sent);
 }
 

@@ -35,9 +35,6 @@ fn the_latest_commands_stay_and_are_cut_short() {
     (0..5).for_each(|us| add(args, us));
     let all = merge(&[logs.to_json(Reason::Slow)], 9);
     assert_eq!(all.iter().map(|command| command.amount).collect::<Vec<_>>(), [2, 3, 4]);
-    let log = logs.to_json(Reason::Slow);
-    let twice = merge(&[log.clone(), log], 4);
-    assert!(twice.len() == 4 && twice.is_sorted_by(|one, next| one.id < next.id), "{twice:?}");
     let args: Vec<&str> = all[0].args.iter().map(|arg| std::str::from_utf8(arg).unwrap()).collect();
     assert_eq!((args.len(), args[31]), (32, "... (9 more arguments)"));
     assert!(args[12].len() == 120 && args[13].ends_with("x... (2 more bytes)"), "{}", args[13]);
@@ -49,6 +46,27 @@ fn the_latest_commands_stay_and_are_cut_short() {
     assert_eq!(merge(&[logs.to_json(Reason::LargeReply)], 9), []);
     logs.clear(Reason::Slow);
     assert_eq!(merge(&[logs.to_json(Reason::Slow)], 9), []);
+}
+
+#[test]
+fn ids_count_the_commands_of_all_nodes_and_stay_the_same() {
+    // The log of a node: its origin, and the time and position of each entry.
+    let log = |origin: u64, entries: &[(u64, u64)]| {
+        let entry = |(us, position): &(u64, u64)| {
+            let rest = r#""unix_seconds":0,"args":[],"client":"","name":[]"#;
+            format!(r#"{{"id":{us},"microseconds":{us},"origin":{origin},"position":{position},{rest}}}"#)
+        };
+        bytes::Bytes::from(format!("[{}]", entries.iter().map(entry).collect::<Vec<_>>().join(",")))
+    };
+    let logs = CommandLogs::default();
+    let ids = |replies: &[bytes::Bytes]| -> Vec<(u64, u64)> {
+        logs.numbered(Reason::Slow, replies, 3).iter().map(|entry| (entry.id, entry.amount)).collect()
+    };
+    let (first, second) = (log(10, &[(10, 0), (30, 1)]), log(20, &[(20, 0)]));
+    assert_eq!(ids(&[first.clone(), second.clone()]), [(0, 10), (1, 20), (2, 30)]);
+    assert_eq!(ids(std::slice::from_ref(&second)), [(1, 20)], "a node does not answer");
+    assert_eq!(ids(&[first.clone(), log(25, &[(25, 0)])]), [(0, 10), (2, 30), (3, 25)], "a clock is behind");
+    assert_eq!(ids(&[log(10, &[(90, 7)]), second]), [(1, 20), (9, 90)], "five entries were never seen");
 }
 
 #[test]

@@ -1,15 +1,15 @@
 //! The logs of slow and large commands, for SLOWLOG and COMMANDLOG.
 //!
 //! A command enters the logs of the node that its client is connected to. On the client port the logs of all nodes are
-//! one. A single node numbers its entries from 0. In a cluster the id of an entry is its time in microseconds, so that
-//! ids rise over all nodes and are the same whichever node is asked.
+//! one. Between nodes, the id of an entry is its time in microseconds, by which the logs are merged. Clients get
+//! ids that count from 0, as in Redis: the node that they ask numbers the entries as it first sees them.
 
 use crate::bus::request::Reason;
 use bytes::Bytes;
 use larder_config::{Settings, setting};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -24,22 +24,86 @@ pub struct CommandLogEntry {
     pub args: Vec<Vec<u8>>,
     pub(crate) client: String,
     pub(crate) name: Vec<u8>,
+    /// Identifies the log of one process: the id of its first entry. 0 from a node of version 0.5.
+    #[serde(default)]
+    pub(crate) origin: u64,
+    /// The number of earlier entries of that log.
+    #[serde(default)]
+    pub(crate) position: u64,
 }
 
-/// One log: the id of its next entry, and the entries, the latest last.
-type Log = (u64, VecDeque<CommandLogEntry>);
+/// One log of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Log {
+    origin: u64,
+    last_id: u64,
+    added: u64,
+    /// The latest is last.
+    entries: VecDeque<CommandLogEntry>,
+}
+
+impl Log {
+    /// Adds an entry whose id is its time, and drops the oldest ones beyond `length_max`.
+    pub fn add(&mut self, entry: CommandLogEntry, length_max: usize) {
+        self.last_id = entry.id.max(self.last_id + 1);
+        if self.added == 0 {
+            self.origin = self.last_id;
+        }
+        let (id, origin, position) = (self.last_id, self.origin, self.added);
+        self.entries.push_back(CommandLogEntry { id, origin, position, ..entry });
+        self.added += 1;
+        let surplus = self.entries.len().saturating_sub(length_max);
+        self.entries.drain(..surplus);
+    }
+}
+
+/// Most logs whose numbers a node remembers. Each restart of a peer begins a new one.
+const ORIGINS_MAX: usize = 1024;
+
+/// The ids that this node has given to the entries of all nodes.
+#[derive(Debug, Default)]
+struct Numbering {
+    next: u64,
+    /// For each origin, how many of its entries are counted, and the ids of those that it still has.
+    origins: BTreeMap<u64, (u64, BTreeMap<(u64, String), u64>)>,
+}
+
+impl Numbering {
+    /// Replaces the ids of entries that are sorted by time. Entries that were dropped unseen leave a gap, so the growth
+    /// of the ids is the number of logged commands.
+    fn number(&mut self, entries: &mut [CommandLogEntry]) {
+        let mut seen = BTreeSet::new();
+        for entry in &mut *entries {
+            let (counted, ids) = self.origins.entry(entry.origin).or_default();
+            if seen.insert(entry.origin) {
+                *ids = ids.split_off(&(entry.id, String::new()));
+            }
+            entry.id = *ids.entry((entry.id, entry.client.clone())).or_insert_with(|| {
+                self.next += entry.position.saturating_sub(*counted) + 1;
+                *counted = (entry.position + 1).max(*counted);
+                self.next - 1
+            });
+        }
+        entries.sort_by_key(|entry| entry.id);
+        if self.origins.len() > ORIGINS_MAX {
+            self.origins.retain(|origin, _| seen.contains(origin));
+        }
+    }
+}
 
 /// The logs of a node's clients.
 #[derive(Debug)]
 pub struct CommandLogs {
     pub(crate) logs: [Mutex<Log>; 3],
+    numberings: [Mutex<Numbering>; 3],
     /// Size thresholds for large requests and large replies.
     large_from: [AtomicUsize; 2],
 }
 
 impl Default for CommandLogs {
     fn default() -> Self {
-        Self { logs: Default::default(), large_from: [AtomicUsize::new(usize::MAX), AtomicUsize::new(usize::MAX)] }
+        let large_from = [AtomicUsize::new(usize::MAX), AtomicUsize::new(usize::MAX)];
+        Self { logs: Default::default(), numberings: Default::default(), large_from }
     }
 }
 
@@ -62,12 +126,20 @@ impl CommandLogs {
 
     /// The entries of a log, in the form that [`merge`] takes.
     pub fn to_json(&self, reason: Reason) -> Bytes {
-        serde_json::to_vec(&self.logs[reason as usize].lock().1).unwrap_or_default().into()
+        serde_json::to_vec(&self.logs[reason as usize].lock().entries).unwrap_or_default().into()
     }
 
     /// Removes the entries of a log.
     pub fn clear(&self, reason: Reason) {
-        self.logs[reason as usize].lock().1.clear();
+        self.logs[reason as usize].lock().entries.clear();
+    }
+
+    /// [`merge`], with the ids that clients get.
+    pub fn numbered(&self, reason: Reason, replies: &[Bytes], length_max: usize) -> Vec<CommandLogEntry> {
+        let mut all = merge(replies, usize::MAX);
+        self.numberings[reason as usize].lock().number(&mut all);
+        all.drain(..all.len().saturating_sub(length_max));
+        all
     }
 }
 
@@ -76,12 +148,6 @@ pub fn merge(replies: &[Bytes], length_max: usize) -> Vec<CommandLogEntry> {
     let entries = |reply: &Bytes| serde_json::from_slice::<Vec<CommandLogEntry>>(reply).unwrap_or_default();
     let mut all: Vec<CommandLogEntry> = replies.iter().flat_map(entries).collect();
     all.sort_by(|one, other| (one.id, &one.client).cmp(&(other.id, &other.client)));
-    // Two nodes may have used the same id.
-    let mut next = 0;
-    for command in &mut all {
-        command.id = command.id.max(next);
-        next = command.id.saturating_add(1);
-    }
     all.drain(..all.len().saturating_sub(length_max));
     all
 }

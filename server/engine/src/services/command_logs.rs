@@ -10,6 +10,7 @@ use crate::spec::lookup::CommandEntry;
 use crate::spec::secrets;
 use larder_config::setting;
 use larder_protocol::{Args, Flags, ReplyBuffer};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The slow commands of all nodes that answer, the latest last.
@@ -25,8 +26,9 @@ pub async fn of_all_nodes(node: &dyn NodePort) -> Vec<CommandLogEntry> {
 pub fn get(context: &ConnectionContext<'_>, reason: Reason, count: usize, reply: &mut ReplyBuffer) -> Flow {
     let replies = ask(context, PeerRequest::GetCommandLog(reason));
     let length_max = length_max(&**context.node, reason);
+    let node = Arc::clone(context.node);
     answer_with(replies, reply, move |replies, out| {
-        let commands = merge(&replies, length_max);
+        let commands = node.clients().command_logs.numbered(reason, &replies, length_max);
         let count = count.min(commands.len());
         out.array_header(count);
         for command in commands.into_iter().rev().take(count) {
@@ -80,16 +82,12 @@ pub fn add(reason: Reason, node: &dyn NodePort, client: &Client, Logged { entry,
         shown.push(format!("... ({} more arguments)", args.len() - args_shown).into_bytes());
     }
     shown.extend(note.map(|note| format!("... ({note})").into_bytes()));
-    let is_alone = node.topology().nodes.len() <= 1;
     let (client, name) = (client.address.to_string(), client.labels.lock().name.clone());
-    let length_max = length_max(node, reason);
-    let (next, commands) = &mut *node.clients().command_logs.logs[reason as usize].lock();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let id = if is_alone { *next } else { (now.as_micros() as u64).max(*next) };
-    commands.push_back(CommandLogEntry { id, unix_seconds: now.as_secs(), amount, args: shown, client, name });
-    *next = id + 1;
-    let surplus = commands.len().saturating_sub(length_max);
-    commands.drain(..surplus);
+    let (id, unix_seconds) = (now.as_micros() as u64, now.as_secs());
+    let entry = CommandLogEntry { id, unix_seconds, amount, args: shown, client, name, origin: 0, position: 0 };
+    let length_max = length_max(node, reason);
+    node.clients().command_logs.logs[reason as usize].lock().add(entry, length_max);
 }
 
 fn length_max(node: &dyn NodePort, reason: Reason) -> usize {
