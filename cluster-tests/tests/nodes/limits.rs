@@ -41,7 +41,11 @@ fn no_value_grows_beyond_maxmemory() {
         assert_error(&client.command(&[b"EVAL", script, b"1", b"long"]).unwrap(), "OOM");
         // OOM would say that nothing was written.
         let script = b"redis.call('SETBIT', KEYS[1], 0, 1) return redis.call('SETRANGE', KEYS[1], 50000000, 'x')";
-        assert_error(&client.command(&[b"EVAL", script, b"1", b"short"]).unwrap(), "ERR the value would be longer");
+        assert_error(
+            &client.command(&[b"EVAL", script, b"1", b"short"]).unwrap(),
+            "nothing was changed: the value would be longer",
+        );
+        assert_eq!(client.words("EXISTS short").unwrap().integer(), 0);
         assert_eq!(client.words("SETBIT short 8000000 1").unwrap().integer(), 0);
         assert_eq!(client.words("DBSIZE").unwrap().integer(), 101);
         // No replica has made the value, either.
@@ -117,7 +121,7 @@ fn a_full_node_stays_within_the_advised_container() {
              for i = 1, 500 do redis.call('SETRANGE', KEYS[1], 0, i) t[i] = redis.call('GET', KEYS[1]) end",
             "not enough memory",
         ),
-        ("for i = 1, 500 do redis.call('SET', KEYS[1] .. i, ARGV[1]) end", "ERR the script has written more"),
+        ("for i = 1, 500 do redis.call('SET', KEYS[1] .. i, ARGV[1]) end", "the script has written more"),
     ] {
         refused(&mut client, &[b"EVAL", script.as_bytes(), b"1", b"{a}v", &value], error);
     }
@@ -127,6 +131,11 @@ fn a_full_node_stays_within_the_advised_container() {
         client.words("MULTI").unwrap();
         (0..1100).for_each(|_| assert_eq!(client.words("GET {a}v").unwrap().text(), "QUEUED"));
         client.words(last).unwrap();
+        if last.starts_with("APPEND") {
+            refused(&mut client, &[b"EXEC"], "EXECABORT Transaction discarded because of: the reply is longer");
+            assert_eq!(client.words("STRLEN {a}v").unwrap().integer() as usize, MIB);
+            continue;
+        }
         let Value::Array(Some(replies)) = client.words("EXEC").unwrap() else { panic!("EXEC answers an array") };
         assert_eq!(replies[0].text().len(), MIB);
         assert_error(&replies[1099], "reply is longer");

@@ -82,3 +82,4 @@ mod unix_sockets;
 mod unloaded;
 mod upgrade;
 mod waiting;
+mod whole_commands;

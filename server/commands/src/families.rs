@@ -88,6 +88,9 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &search::documents::DELETE_DOCUMENT,
     &cluster::larder::changes::FETCH_ITEMS,
     &cluster::larder::changes::READ_SLICE,
+    &larder_engine::internal::blocked::DEFERRED,
+    &larder_engine::internal::blocked::AWAITED,
+    &larder_engine::internal::key_journal::KEY_JOURNAL,
 ];
 
 #[cfg(test)]

@@ -11,11 +11,14 @@ use larder_engine::CommandSpec;
 use larder_engine::client::PortKind;
 use larder_engine::exec::cost;
 use larder_engine::exec::encoded_batch::{self, BatchError, BatchReader, CommandOptions};
+use larder_engine::exec::long_replies;
 use larder_engine::internal::merge::map_epoch_of;
 use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::transaction::{APPLY, Intent};
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Flags, KeySpec, Slot, slot_of};
+use larder_replication::partition::PartitionState;
+use larder_replication::partition::reply_guard::ReplyGuard;
 use larder_replication::partition::{ANY_TERM, OutcomeTracker, Partition, Refusal, Replies, SubBatchOutcome};
 use smallvec::SmallVec;
 use std::num::NonZeroU32;
@@ -35,6 +38,8 @@ pub struct EncodedBatch {
     pub denyoom: bool,
     /// Whether any command runs a script.
     pub scripts: bool,
+    /// Whether any command reads or takes a stored value, even at a cost that needs no estimate.
+    pub returns_data: bool,
     /// Whether memory is full, so that scripts must not allocate more.
     pub is_full: bool,
     /// Whether the commands' cost must be estimated before they run.
@@ -75,6 +80,7 @@ impl EncodedBatch {
             writes: false,
             denyoom: false,
             scripts: false,
+            returns_data: false,
             is_full: false,
             needs_estimate: false,
             shares_lock_in: None,
@@ -109,11 +115,21 @@ impl EncodedBatch {
             batch.count += 1;
             batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
             batch.scripts |= command.spec.runs_scripts;
+            batch.returns_data |= long_replies::returns_data(command.spec);
             batch.denyoom |= command.spec.flags.contains(Flags::DENYOOM)
                 || planted(Bug::ApplyNeedsMemory) && command.spec.id == APPLY.id;
             batch.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
         }
         Ok(batch)
+    }
+
+    /// The guard of the requests that write, if any can have a long reply.
+    #[inline]
+    pub(crate) fn reply_guard(&self, state: &mut PartitionState) -> ReplyGuard {
+        match self.writes && (self.returns_data || self.needs_estimate) {
+            true => ReplyGuard::of(state, &self.bytes),
+            false => ReplyGuard::default(),
+        }
     }
 
     /// The scope of keys that the batch needs its partition to hold.
@@ -208,7 +224,8 @@ impl Submission {
         if let Some(outcome) = outcome {
             *self = Self::Now(outcome);
         }
-        Poll::Ready(matches!(self, Self::Now(SubBatchOutcome::Applied(replies)) if replies.len() == count as usize))
+        let is_complete = |replies: &Replies| replies.len() == count as usize && replies.first_deferred().is_none();
+        Poll::Ready(matches!(self, Self::Now(SubBatchOutcome::Applied(replies)) if is_complete(replies)))
     }
 
     /// The outcome, and the trace for recovering it if it is unknown.
@@ -299,7 +316,8 @@ impl Failure {
 
     /// Whether EXEC reports this failure as a discarded transaction.
     pub fn discards_transaction(self) -> bool {
-        matches!(self, Self::OutOfMemory | Self::DiskFull | Self::TooFewReplicas | Self::KeysSpread | Self::TooLarge)
+        matches!(self, Self::OutOfMemory | Self::DiskFull | Self::TooFewReplicas | Self::KeysSpread)
+            || matches!(self, Self::TooLarge | Self::ReplyTooLong)
     }
 }
 

@@ -1,10 +1,12 @@
 //! The one check of whether this node may run commands now, without a log entry.
 
+use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::cost::{self, Cost};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::DataCommand;
+use larder_engine::exec::long_replies;
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::Args;
@@ -143,5 +145,15 @@ pub fn estimate_cost(
     if spec.runs_scripts {
         return if state.is_slow_script(args) { Cost::MAX } else { cost::COMMAND };
     }
-    if state.select(options.database) { cost::of(spec, args, &state.keyspace) } else { Cost::MAX }
+    // Only a sub-batch can undo a write whose reply is too long.
+    let takes_much = |keyspace| {
+        args.len() > 2
+            && long_replies::takes_data(spec)
+            && long_replies::reply_bytes(spec, args, keyspace) > REPLY_BYTES_MAX as u64
+    };
+    if state.select(options.database) && !takes_much(&state.keyspace) {
+        cost::of(spec, args, &state.keyspace)
+    } else {
+        Cost::MAX
+    }
 }

@@ -1,27 +1,18 @@
 //! Replies that dispatch makes itself, such as the BUSY error while a script runs too long.
 
 use bytes::Bytes;
-use larder_base::limits;
-use larder_engine::CommandError;
 use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{Replies, SubBatchOutcome};
 
-/// The error for commands that stop waiting for a script.
-pub const BUSY: &str =
-    "BUSY a script has been running for long on these keys. SCRIPT KILL stops it if it has changed nothing";
+pub use larder_engine::scripting::busy::BUSY;
 
 pub fn busy(count: u32) -> Replies {
-    every_reply(count, &format!("-{BUSY}\r\n"))
+    Replies::busy(count)
 }
 
 /// Whether a reply is the BUSY error.
 pub fn is_busy_reply(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").and_then(|error| error.strip_suffix(b"\r\n")) == Some(BUSY.as_bytes())
-}
-
-/// Whether a reply is the error for a read whose reply would pass the limit of a request.
-pub(crate) fn is_too_long_reply(reply: &[u8]) -> bool {
-    reply.strip_prefix(b"-").is_some_and(|error| error.starts_with(CommandError::ReplyTooLong.to_string().as_bytes()))
 }
 
 /// Whether all replies are the BUSY error, in which case nothing was executed.
@@ -31,14 +22,7 @@ pub fn is_busy(replies: &Replies) -> bool {
 
 /// The same reply to each of `count` commands.
 pub(crate) fn every_reply(count: u32, line: &str) -> Replies {
-    let mut replies = Replies::default();
-    let mut bytes = Vec::new();
-    for _ in 0..(count as usize).min(limits::BATCH_COMMANDS_MAX) {
-        bytes.extend_from_slice(line.as_bytes());
-        replies.ends.push(bytes.len() as u32);
-    }
-    replies.bytes = bytes.into();
-    replies
+    Replies::repeated(count, line)
 }
 
 /// Answers every command of an encoded batch that this node cannot read with an error. Nothing was done.

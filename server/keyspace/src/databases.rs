@@ -13,6 +13,7 @@ use crate::storage::items::Items;
 use crate::storage::order::{Ranked, Walk};
 use crate::storage::table::Found;
 use crate::store::{Region, item_digest, victim};
+use crate::transactions::undo::DatabaseChange;
 use crate::watch::Watches;
 use crate::{EvictionGroup, EvictionOrder, ItemRef, Victim};
 use larder_base::clock::UnixMs;
@@ -264,7 +265,7 @@ impl Region {
         if one == other {
             return;
         }
-        debug_assert!(self.undo.is_none(), "a swap cannot be undone");
+        self.undo.iter_mut().for_each(|log| log.close(DatabaseChange::Swap(one, other)));
         changes::note(one, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
         if let Some(log) = &mut self.change_log {
@@ -272,6 +273,7 @@ impl Region {
             log.add_prefix(other, b"");
         }
         self.value_cursors = Default::default();
+        self.key_journals.clear();
         let selected = self.database;
         for database in [other, one] {
             self.select(database);

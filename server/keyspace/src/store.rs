@@ -6,6 +6,7 @@ use crate::changes::{self, ChangeKind};
 use crate::collections::limits::Limits;
 use crate::databases::Others;
 use crate::eviction::recency::AccessTracking;
+use crate::key_journal::KeyJournals;
 use crate::lookup::LiveItem;
 use crate::miss_ratio::Lookups;
 use crate::snapshot::reader::{Change, DatabaseSnapshotReader};
@@ -15,7 +16,7 @@ use crate::storage::heap::Heap;
 use crate::storage::items::{Content, Items};
 use crate::storage::table::{Found, Table};
 use crate::transactions::change_times::ChangeTimes;
-use crate::transactions::undo::UndoLog;
+use crate::transactions::undo::{DatabaseChange, UndoLog};
 use crate::value_cursors::ValueCursors;
 use crate::watch::Watches;
 use crate::{
@@ -59,6 +60,7 @@ pub struct Region {
     pub(super) change_times: Option<Box<ChangeTimes>>,
     /// Set while a mirror reads it.
     pub(super) change_log: Option<Box<ChangeLog>>,
+    pub(super) key_journals: KeyJournals,
     pub(super) value_cursors: ValueCursors,
     pub(super) lookups: Lookups,
     pub(super) leases: Box<Leases>,
@@ -85,6 +87,7 @@ impl Region {
             is_dry_run: false,
             change_times: None,
             change_log: None,
+            key_journals: KeyJournals::default(),
             value_cursors: ValueCursors::default(),
             lookups: Lookups::default(),
             leases: Box::default(),
@@ -219,6 +222,7 @@ impl Region {
             if let Some(log) = &mut self.undo {
                 log.before_insert((self.database, hash, key));
             }
+            self.journal_added(key);
             self.items.insert_annotated(
                 hash,
                 key,
@@ -357,20 +361,23 @@ impl Region {
     /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
     /// Every watched key that existed counts as changed.
     pub fn clear(&mut self) -> impl Send + use<> {
-        debug_assert!(self.undo.is_none(), "a flush cannot be undone");
         changes::note(self.database, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
         self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, b""));
         self.value_cursors = ValueCursors::default();
+        self.key_journals.clear();
         self.void_leases();
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
         old.heap.compression.iter().for_each(|state| state.close());
         self.watches.signal_all(|key| old.find(old.heap.hash(key), key).is_some());
-        match &mut self.snapshot_reader {
+        let old = match &mut self.snapshot_reader {
             Some(snapshot_reader) => snapshot_reader.keep(old),
             None => Some(old),
-        }
+        };
+        let Some(log) = &mut self.undo else { return old };
+        log.close(DatabaseChange::Flush(self.database, old.map(Box::new)));
+        None
     }
 
     /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones

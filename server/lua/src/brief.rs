@@ -4,6 +4,7 @@
 //! allocate only a little. A run that fails for that limit has *outgrown* it, also if the script has caught the error,
 //! and has to be repeated as an ordinary one.
 
+use crate::host::{HOST, Host};
 use mlua::Value;
 use std::cell::Cell;
 
@@ -16,13 +17,21 @@ pub(crate) const GROWTH_BYTES_MAX: usize = 256 * 1024;
 const MATCH_STEPS_MAX: u64 = 1_000_000;
 
 thread_local! {
-    /// How often scripts on this thread have hit a memory limit. A suspended script counts those of others, too, which
-    /// costs it only a repetition.
+    /// How often scripts on this thread have hit a memory limit.
     static REFUSALS: Cell<u64> = const { Cell::new(0) };
 }
 
 pub(crate) fn refusals() -> u64 {
     REFUSALS.get()
+}
+
+/// Calls the host, which may suspend the script. The refusals of the scripts that run meanwhile do not count for it.
+#[inline]
+pub(crate) fn in_host<R>(call: impl FnOnce(&mut dyn Host) -> R) -> R {
+    let own = REFUSALS.get();
+    let result = HOST.with(|host| call(host));
+    REFUSALS.set(own);
+    result
 }
 
 pub(crate) fn note_refusal() {

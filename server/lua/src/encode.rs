@@ -18,6 +18,7 @@ pub fn value(stack: &mut Stack<'_>, at: usize, version: ProtocolVersion, out: &m
     let mut writer = Writer { start: out.len(), stack, version, out, cuts: 0 };
     writer.value(at, 0);
     if writer.is_endless() {
+        crate::brief::note_refusal();
         writer.out.truncate(writer.start);
         writer.out.error(
             "ERR the reply of the script is too long: it takes more memory than a script may have, or has no end",

@@ -35,7 +35,8 @@ pub trait Host {
         false
     }
 
-    /// Tells that a brief run has needed more than it may, so that its result is void.
+    /// Tells that the run has needed more memory than it may have, also if the script has caught the error. The result
+    /// of a brief run is void then.
     fn note_outgrown(&mut self) {}
 }
 

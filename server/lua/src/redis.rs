@@ -75,7 +75,7 @@ fn call(stack: &mut Stack<'_>, shared: &Shared, raises: bool) -> mlua::Result<()
     let Command { bytes, ranges, reply } = &mut *command;
     reply.set_version(version);
     match encoded {
-        Ok(()) => HOST.with(|host| host.call(Args::new(bytes, ranges), reply)),
+        Ok(()) => crate::brief::in_host(|host| host.call(Args::new(bytes, ranges), reply)),
         Err(text) => reply.error(text),
     }
     let result = match decode::error_line(reply.as_slice()).filter(|_| raises) {

@@ -97,7 +97,7 @@ impl Vm {
         environment.replace(Some(visible.clone()));
         let own = Rc::clone(&shared);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(CHECK_INSTRUCTIONS), move |_, _| {
-            let Some(why) = HOST.is_set().then(|| HOST.with(|host| host.interrupted())).flatten() else {
+            let Some(why) = HOST.is_set().then(|| brief::in_host(|host| host.interrupted())).flatten() else {
                 return Ok(VmState::Continue);
             };
             own.stopped.set(Some(why));
@@ -279,7 +279,7 @@ impl Vm {
         if let Err(error) = &result {
             brief::note_error(error);
         }
-        if is_brief && brief::refusals() != refusals {
+        if brief::refusals() != refusals {
             host.note_outgrown();
         }
         if let Some(json) = &self.json {

@@ -27,13 +27,16 @@ fn the_limit_follows_maxmemory_and_can_be_raised() {
 fn one_value_and_writes_may_pass_the_limit() {
     let mut budget = ReplyBudget::new(100);
     budget.spend(30);
-    assert_eq!((budget.bytes_for(&MGET, false), budget.bytes_for(&GET, false)), (70, REPLY_BYTES_MAX - 30));
+    assert_eq!((budget.bytes_for(&MGET, false, true), budget.bytes_for(&GET, false, true)), (70, REPLY_BYTES_MAX - 30));
     budget.spend(500);
-    assert_eq!((budget.bytes_for(&GET, false), budget.bytes_for(&LPOP, true)), (70, REPLY_BYTES_MAX - 530));
+    assert_eq!((budget.bytes_for(&GET, false, true), budget.bytes_for(&LPOP, true, true)), (70, REPLY_BYTES_MAX - 530));
     budget.begin(true);
-    assert_eq!(budget.bytes_for(&GET, false), 70);
+    assert_eq!(budget.bytes_for(&GET, false, true), 70);
     budget.begin(false);
-    assert_eq!((budget.bytes_for(&MGET, false), budget.bytes_for(&GET, false)), (100, REPLY_BYTES_MAX - 530));
+    assert_eq!(
+        (budget.bytes_for(&MGET, false, true), budget.bytes_for(&GET, false, true)),
+        (100, REPLY_BYTES_MAX - 530)
+    );
 }
 
 #[test]

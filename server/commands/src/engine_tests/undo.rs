@@ -88,6 +88,16 @@ impl Commands {
         let spec = table::subcommands(spec).find(|sub| sub.name == words[1]).unwrap_or(spec);
         Command { spec, line: words.join(" "), database: DatabaseNo((self.random.below(12) == 0).into()) }
     }
+
+    fn next_or_on_databases(&mut self) -> Command {
+        let next = self.next();
+        match ["flushdb", "flushall", "swapdb 0 1"].get(self.random.below(90)) {
+            Some(line) => {
+                Command { spec: table::by_name(line.split(' ').next().unwrap()), line: line.to_string(), ..next }
+            }
+            None => next,
+        }
+    }
 }
 
 fn run(bench: &mut Bench, command: &Command) -> String {
@@ -141,7 +151,7 @@ fn round(tested: &mut Bench, replica: &mut Bench, commands: &mut Commands) {
         read_part(&mut tested.keyspace, &mut parts);
     }
     let count = [1, 3, 10, 60][commands.random.below(4)];
-    let undone: Vec<Command> = (0..count).map(|_| commands.next()).collect();
+    let undone: Vec<Command> = (0..count).map(|_| commands.next_or_on_databases()).collect();
     tested.keyspace.savepoint();
     undone.iter().for_each(|command| drop(run(tested, command)));
     tested.keyspace.rollback();

@@ -2,7 +2,7 @@
 
 use super::field_deadlines::{self, NOT_POSITIVE};
 use larder_engine::exec::events::Event;
-use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
 use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -19,6 +19,7 @@ pub static HGETDEL: CommandSpec = CommandSpec {
     summary: "Get the values of fields and delete the fields.",
     complexity: "O(N), N fields given",
     event: Event::Named("hdel"),
+    work: Work::Named,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

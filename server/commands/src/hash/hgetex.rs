@@ -3,7 +3,7 @@
 use super::field_deadlines::{Expiry, Syntax, unknown, words};
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
-use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, OrCreate};
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, OrCreate, Work};
 use larder_keyspace::changes;
 use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -20,6 +20,7 @@ pub static HGETEX: CommandSpec = CommandSpec {
     summary: "Get the values of fields and set or remove their TTL.",
     complexity: "O(N), N fields given",
     event: Event::Silent,
+    work: Work::Named,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

@@ -6,7 +6,7 @@ use crate::blocking_pop::{Many, take_first, waits, waits_for_many};
 use larder_engine::exec::events::Event;
 use larder_engine::spec::blocking;
 use larder_engine::spec::blocking::Blocking;
-use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
 use larder_keyspace::collections::list::End;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -60,6 +60,7 @@ pub static BLMPOP: CommandSpec = CommandSpec {
     complexity: "O(N + M), N keys, M elements in the reply",
     waits: Some(&BLMPOP_WAITS),
     event: Event::By(|args, _| (0, popped(args, 2))),
+    work: Work::Step,
     handler: Handler::Write(many),
     ..CommandSpec::BASE
 };

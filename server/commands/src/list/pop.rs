@@ -54,6 +54,7 @@ pub static LMPOP: CommandSpec = CommandSpec {
     summary: "Remove and return elements of the first non-empty list.",
     complexity: "O(N + M), N keys, M elements in the reply",
     event: Event::By(|args, _| (0, popped(args, 1))),
+    work: Work::Step,
     handler: Handler::Write(lmpop),
     ..CommandSpec::BASE
 };

@@ -4,7 +4,7 @@ use super::BASE;
 use larder_base::clock;
 use larder_engine::client::monitors;
 use larder_engine::exec::encoded_batch::Confinement;
-use larder_engine::exec::number;
+use larder_engine::exec::{long_replies, number};
 use larder_engine::node::node_of;
 use larder_engine::scripting::propagation;
 use larder_engine::scripting::runner::{Ending, Permits, Runner, holds_all};
@@ -244,6 +244,7 @@ pub(super) fn run(
             drop(monitors::take_calls());
             return Err(CommandError::RestartOffloaded);
         }
+        (Ending::MetLimit(error), _) => return Err(long_replies::undone(error)),
         (Ending::Done { was_slow }, Code::Script(script)) => script.note_run(was_slow),
         (Ending::Done { .. }, Code::Function(..)) => {}
     }

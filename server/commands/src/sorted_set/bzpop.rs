@@ -6,7 +6,7 @@ use crate::blocking_pop::{Many, take_first, waits, waits_for_many};
 use larder_engine::exec::events::Event;
 use larder_engine::spec::blocking;
 use larder_engine::spec::blocking::Blocking;
-use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, Work};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static BZPOPMIN: CommandSpec = CommandSpec {
@@ -59,6 +59,7 @@ pub static BZMPOP: CommandSpec = CommandSpec {
     complexity: "O(N + M log K), N keys, M members in the reply, K stored",
     waits: Some(&BZMPOP_WAITS),
     event: Event::By(|args, _| (0, popped(args, 2))),
+    work: Work::Step,
     handler: Handler::Write(many),
     ..CommandSpec::BASE
 };

@@ -19,6 +19,7 @@ pub static ZMPOP: CommandSpec = CommandSpec {
     summary: "Remove and return members of the first non-empty sorted set.",
     complexity: "O(N + M log K), N keys, M members in the reply, K stored",
     event: Event::By(|args, _| (0, popped(args, 1))),
+    work: Work::Step,
     handler: Handler::Write(zmpop),
     ..CommandSpec::BASE
 };

@@ -7,7 +7,7 @@ use crate::tips;
 use larder_base::text::until_nul;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
-use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
 use larder_keyspace::collections::stream::{Group, StreamId, StreamRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -25,6 +25,7 @@ pub static XCLAIM: CommandSpec = CommandSpec {
     complexity: "O(N log M), N ids given, M pending",
     tips: Some(&[tips::VARIES]),
     event: Event::Silent,
+    work: Work::Named,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

@@ -14,6 +14,7 @@ pub static GETDEL: CommandSpec = CommandSpec {
     since: "6.2.0",
     usage: "key",
     summary: "Get a string and delete its key.",
+    returns_value: true,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

@@ -17,6 +17,7 @@ pub static GETSET: CommandSpec = CommandSpec {
     summary: "Store a string and return the previous value.",
     deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`SET` with `GET`" }),
     event: Event::Named("set"),
+    returns_value: true,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

@@ -48,8 +48,40 @@ impl Coordinator {
     async fn await_keyed(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
         match self.router.await_delivery(routed, sent, now).await {
             Delivery::Failed(Failure::KeysMoved) if routed.batch.keyed => Box::pin(self.reroute(routed)).await,
+            Delivery::Applied(replies) if replies.first_deferred().is_some() => {
+                Delivery::Applied(self.deliver_deferred(routed, replies).await)
+            }
             delivery => delivery,
         }
+    }
+
+    /// Delivers the commands that have given way to blocked clients, and returns the replies to the whole batch.
+    fn deliver_deferred<'a>(&'a self, routed: &'a RoutedBatch, mut replies: Replies) -> BoxFuture<'a, Replies> {
+        Box::pin(async move {
+            while let Some(first) = replies.first_deferred() {
+                let (partition, batch) = (Arc::clone(&routed.partition), routed.batch.commands(first..replies.len()));
+                let rest = RoutedBatch { partition, batch, ..*routed };
+                let delivery = match self.router.deliver(&rest, self.router.now()).await {
+                    Delivery::Failed(Failure::KeysMoved) => self.reroute(&rest).await,
+                    delivery => self.deliver_unrefused(&rest, delivery).await,
+                };
+                let rest = match delivery {
+                    Delivery::Applied(rest) => rest,
+                    Delivery::Failed(failure) => self.refusals(routed, first, failure),
+                    Delivery::Dirty => self.refusals(routed, first, Failure::Uncertain),
+                };
+                replies.replace_from(first, &rest);
+            }
+            replies
+        })
+    }
+
+    /// The replies to the commands from position `first` on, which have met a failure.
+    fn refusals(&self, routed: &RoutedBatch, first: usize, failure: Failure) -> Replies {
+        let slot = self.router.routes.sharded_map().first_slot(routed.partition.id());
+        let mut error = ReplyBuffer::default();
+        self.router.rejection(failure, slot).write(Args::new(&[], &[]), &mut error);
+        every_reply(routed.batch.count - first as u32, &String::from_utf8_lossy(error.as_slice()))
     }
 
     /// Runs the commands of a refused batch in order, wherever their keys are now.
@@ -154,15 +186,8 @@ impl Coordinator {
     ) -> BoxFuture<'a, Replies> {
         Box::pin(async move {
             let Some(first) = replies.first_skipped() else { return replies };
-            let rest = match self.deliver_from(routed, first).await {
-                Ok(rest) => rest,
-                Err(failure) => {
-                    let slot = self.router.routes.sharded_map().first_slot(routed.partition.id());
-                    let mut error = ReplyBuffer::default();
-                    self.router.rejection(failure, slot).write(Args::new(&[], &[]), &mut error);
-                    every_reply(routed.batch.count - first as u32, &String::from_utf8_lossy(error.as_slice()))
-                }
-            };
+            let rest = self.deliver_from(routed, first).await;
+            let rest = rest.unwrap_or_else(|failure| self.refusals(routed, first, failure));
             replies.replace_from(first, &rest);
             replies
         })

@@ -135,7 +135,7 @@ impl Coordinator {
         let mut outcome = self.run_workspace(workspace, Source::Locking(&mut locking), history).await?;
         let mut attempt = locking.attempt;
         history.moved_bytes = outcome.moved_bytes;
-        let has_locked = attempt.has_locks() && !outcome.is_killed;
+        let has_locked = attempt.has_locks() && !outcome.is_discarded;
         if has_locked || !outcome.messages.is_empty() {
             // Nothing can be evicted under partition locks, so do not wait for memory there.
             let long = outcome.programs.extract_if(.., |_, program| program.len() > DECIDED_BYTES_MAX).collect();

@@ -124,7 +124,7 @@ impl Coordinator {
         let mut unused = AttemptHistory::new(std::sync::Arc::clone(&history.map));
         let mut outcome =
             self.run_workspace(workspace, Source::Nowhere, &mut unused).await.or(Err(AbortReason::Restart))?;
-        if outcome.is_killed {
+        if outcome.is_discarded {
             return Ok(outcome.replies);
         }
         if outcome.programs.values().any(|program| program.len() > super::gather::DECIDED_BYTES_MAX) {

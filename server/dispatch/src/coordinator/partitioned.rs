@@ -12,7 +12,7 @@ use crate::commit::AbortReason;
 use crate::fragment_replies::{PartitionReply, merge};
 use crate::fragments::fragments;
 use crate::key_positions;
-use crate::replies::{is_too_long_reply, reply_at};
+use crate::replies::reply_at;
 use bytes::{Bytes, BytesMut};
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -22,6 +22,7 @@ use larder_commands::string::mget::MGET;
 use larder_commands::string::set::SET;
 use larder_engine::exec::effects::is_message;
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
+use larder_engine::exec::long_replies::{is_over_limit, takes_data};
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::internal::transaction::{Intent, claims};
@@ -40,6 +41,9 @@ struct Part {
     commands: BytesMut,
     count: usize,
     grows: bool,
+    /// How many of its commands return a single value, and whether any can return more.
+    values: usize,
+    returns_many: bool,
     database: DatabaseNo,
     uses_several_databases: bool,
     keys: Vec<Bytes>,
@@ -70,7 +74,7 @@ pub(crate) struct Partitioned {
     /// The commands that publish. They run at the commit.
     messages: Part,
     has_reads: bool,
-    has_pushes: bool,
+    pub(super) has_pushes: bool,
 }
 
 /// Whether a command needs no dry run, since its reply is always OK.
@@ -83,6 +87,7 @@ impl Part {
     fn push(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> usize {
         let options = CommandOptions { scope: Scope::OwnOnly, ..options };
         encoded_batch::encode_continued(&mut self.commands, spec, options, args);
+        self.returns_many |= args.len() > 2 && !spec.returns_value && takes_data(spec);
         self.count_command(spec, options)
     }
 
@@ -91,8 +96,16 @@ impl Part {
         if self.count == 0 || spec.flags.contains(Flags::DENYOOM) && !self.grows {
             (self.database, self.grows) = (options.database, spec.flags.contains(Flags::DENYOOM));
         }
+        self.values += usize::from(spec.returns_value);
+        self.returns_many |= !spec.returns_value
+            && (spec.id == MGET.id || spec.flags.contains(Flags::READONLY) && !spec.flags.contains(Flags::FAST));
         self.count += 1;
         self.count - 1
+    }
+
+    /// Whether its replies may exceed a limit, which only a dry run finds out before the commit.
+    fn may_reply_at_length(&self) -> bool {
+        self.returns_many || self.values > 1
     }
 
     /// Adds a key to the last command if that is an open MGET, or else to a new one. Returns that command's position.
@@ -344,6 +357,7 @@ impl Coordinator {
         let checks_replies = history.is_shared && split.has_reads;
         let prepares_all = !request.watches.is_empty()
             || checks_replies
+            || request.batch.writes && split.parts.get(&commit_partition).is_some_and(Part::may_reply_at_length)
             || !self.router.liveness.is_responsive(commit_partition, self.router.now().boot_ns);
         let is_prepared = |partition: PartitionId| partition != commit_partition || prepares_all;
         let prepared = || split.parts.iter().filter(|(partition, _)| is_prepared(**partition));
@@ -362,7 +376,7 @@ impl Coordinator {
             (1..replies.len()).try_for_each(|at| attempt.note_prepared(&reply_at(&replies, at)).map(drop))?;
             parts.insert(*partition, part.prepared_replies(&own).ok_or(AbortReason::Aborted)?);
         }
-        if checks_replies && parts.values().flatten().any(|reply| is_too_long_reply(reply)) {
+        if (checks_replies || request.batch.writes) && parts.values().flatten().any(|reply| is_over_limit(reply)) {
             return Err(AbortReason::Failed(Failure::ReplyTooLong));
         }
         if !history.checks_expiry() {

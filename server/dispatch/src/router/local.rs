@@ -10,15 +10,15 @@ use crate::replies::busy;
 use crate::watched_keys::WatchedKeys;
 use bytes::Bytes;
 use larder_base::ids::DatabaseNo;
-use larder_config::setting;
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::transaction::{claims, only_releases};
+use larder_engine::scripting::busy::is_busy_on;
 use larder_keyspace::Scope;
 use larder_replication::partition::follower_reads::serves_as_follower;
 use larder_replication::partition::{
     LockCheck, LockedState, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
-    SubBatchOutcome, lock_queue,
+    SubBatchOutcome, lock_queue, pipelines,
 };
 use larder_replication::persistence_hooks::write_gate;
 use std::num::NonZeroU32;
@@ -184,20 +184,23 @@ impl Router {
     #[inline]
     fn submit(
         partition: &Partition,
-        guard: PartitionGuard<'_>,
+        mut guard: PartitionGuard<'_>,
         batch: &EncodedBatch,
         watched: Option<&WatchedKeys>,
     ) -> Submission {
+        let scripts = batch.scripts || batch.reply_guard(&mut guard).is_needed();
         let propose = if guard.may_apply_lazily(&batch.bytes) { Partition::propose_lazily } else { Partition::propose };
-        drop(guard);
         let (done, outcome) = oneshot::channel();
         // An entry that moves keys contains nothing else. The proposer ensures that for sub-batches with a watch, so
         // this one gets an empty one.
         let watch =
             watched.map(|watched| watched.token.clone()).or_else(|| batch.ordered_epoch.map(|_| Arc::default()));
-        let (client, term_max, grows, scripts) = (batch.client, batch.term_max, batch.denyoom, batch.scripts);
+        let (client, term_max, grows) = (batch.client, batch.term_max, batch.denyoom);
         let (encoded, count, reply_bytes_max) = (batch.bytes.clone(), batch.count, batch.limit_of_reads());
-        propose(partition, SubBatch { encoded, count, grows, scripts, watch, client, reply_bytes_max, term_max, done });
+        let sub_batch = SubBatch { encoded, count, grows, scripts, watch, client, reply_bytes_max, term_max, done };
+        let sub_batch = if batch.writes { pipelines::give_way(&mut guard, sub_batch) } else { Some(sub_batch) };
+        drop(guard);
+        sub_batch.into_iter().for_each(|sub_batch| propose(partition, sub_batch));
         Submission::Later(outcome)
     }
 
@@ -212,7 +215,7 @@ impl Router {
     ) -> Option<Replies> {
         let (mut guard, work) = (partition.share(database)?, BatchWork { batch, watched: None });
         check_local(&mut guard, partition, &work, now.boot_ns).ok().filter(|cost| *cost <= OFFLOAD_COST)?;
-        let mut run = BatchRun::new(batch, &guard, now, self.next_seed());
+        let mut run = BatchRun::new(batch, &mut guard, now, self.next_seed());
         if !run.advance(batch, &mut guard, Place::Core, &self.stats.timing) {
             guard.discard();
             return None;
@@ -229,7 +232,7 @@ impl Router {
         cost: Cost,
         now: ClockReading,
     ) -> Submission {
-        let mut run = BatchRun::new(batch, &guard, now, self.next_seed());
+        let mut run = BatchRun::new(batch, &mut guard, now, self.next_seed());
         if cost <= OFFLOAD_COST && run.advance(batch, &mut guard, Place::Core, &self.stats.timing) {
             return Submission::Now(SubBatchOutcome::Applied(run.end(&self.stats)));
         }
@@ -345,9 +348,7 @@ impl Router {
     }
 
     fn is_busy(&self, partition: &Partition) -> bool {
-        let threshold = Duration::from_millis(self.node.settings().number(setting!("busy-reply-threshold")));
-        let running = partition.worker().and_then(|thread| self.node.clients().scripts.running.on(thread));
-        !threshold.is_zero() && running.is_some_and(|time| time > threshold)
+        partition.worker().is_some_and(|thread| is_busy_on(&*self.node, thread))
     }
 }
 

@@ -54,10 +54,18 @@ impl ReplyBudget {
         }
     }
 
-    /// Maximum length of the next command's reply.
+    /// Leaves only the hard limit to the rest of a request. Returns false if nothing else was left.
+    pub fn lift(&mut self) -> bool {
+        self.is_passed = false;
+        std::mem::replace(&mut self.left, self.left_at_most) < self.left_at_most
+    }
+
+    /// Maximum length of the next command's reply. A write that returns a value is held to the limit only if the
+    /// caller `can_undo` it.
     #[inline]
-    pub fn bytes_for(&self, spec: &CommandSpec, writes: bool) -> usize {
-        let may_pass = if spec.returns_value || writes && spec.runs_scripts { !self.is_passed } else { writes };
+    pub fn bytes_for(&self, spec: &CommandSpec, writes: bool, can_undo: bool) -> usize {
+        let is_value = spec.returns_value && (can_undo || !writes);
+        let may_pass = if is_value || writes && spec.runs_scripts { !self.is_passed } else { writes };
         if may_pass { self.left_at_most } else { self.left.min(self.left_at_most) }
     }
 

@@ -30,6 +30,8 @@ pub const ARGUMENTS_MANY: usize = 8192;
 pub enum Work {
     /// Nothing but the number of its arguments.
     Little,
+    /// The elements that its arguments name.
+    Named,
     /// The elements between two positions, which are arguments 2 and 3.
     Positions,
     /// Some of the elements; how many is known only if COUNT or LIMIT is given.
@@ -71,11 +73,13 @@ pub fn depends_on_keys(spec: &CommandSpec) -> bool {
     spec.work != Work::Little
 }
 
-/// Estimates the cost of a command in the selected database.
-pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+/// Estimates how many elements a command uses in the selected database, and the cost of each.
+#[inline]
+pub(super) fn used_elements(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> (u64, Cost) {
     let sizes = || keys(spec, args).map(|key| elements(keyspace, key));
-    let (count, each) = match spec.work {
+    match spec.work {
         Work::Little | Work::Script => (0, 0),
+        Work::Named => (args.len() as u64, 0),
         Work::Own(Estimator(estimate)) => (estimate(spec, args, keyspace), 1),
         Work::Positions => match (number(args, 2), number(args, 3)) {
             // A short range needs no lookup.
@@ -91,7 +95,13 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
         Work::Smallest => (sizes().min().unwrap_or(0).saturating_mul(sizes().count() as u64), 100),
         Work::Product => (sizes().fold(1, |product: u64, size| product.saturating_mul(BYTES_AS_ELEMENT * size)), 2),
         Work::Items => (keyspace.len() as u64, 100),
-    };
+    }
+}
+
+/// Estimates the cost of a command in the selected database.
+pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+    let sizes = || keys(spec, args).map(|key| elements(keyspace, key));
+    let (count, each) = used_elements(spec, args, keyspace);
     let sorts = match spec.work {
         Work::Pending => true,
         Work::Part => spec.keys == KeySpec::Streams && after(args, b"claim", 1).is_some(),
@@ -140,7 +150,7 @@ fn elements(keyspace: &Keyspace, key: &[u8]) -> u64 {
     }
 }
 
-fn keys<'a>(spec: &CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+pub(super) fn keys<'a>(spec: &CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let streams = if spec.keys == KeySpec::Streams { stream_keys(args.iter()).unwrap_or(0..0) } else { 0..0 };
     let counted = move |at| number(args, at).and_then(|count| usize::try_from(count).ok());
     streams.chain(spec.keys.positions(args.len(), counted)).filter_map(move |at| args.get(at))

@@ -98,8 +98,8 @@ pub trait Interceptor {
 
     fn waits(&self) -> &Arc<WaitClock>;
 
-    /// Tells that SCRIPT KILL has stopped the script, so that its writes must not be committed.
-    fn note_killed(&self);
+    /// Tells that the script was killed or has met a limit, so that its writes must not be committed.
+    fn discard_writes(&self);
 
     /// The Unix time in microseconds.
     fn time_us(&self) -> u64;

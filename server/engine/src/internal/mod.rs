@@ -6,8 +6,10 @@
 //! transaction. [`transaction`] has the steps of distributed transactions. EVICT and SETTLE are in
 //! [`exec`](crate::exec), and MESSAGE is in [`transactional`](crate::services::transactional).
 
+pub mod blocked;
 pub mod digest;
 pub mod expire;
+pub mod key_journal;
 pub mod merge;
 pub mod migration;
 pub mod request_id;

@@ -8,12 +8,23 @@ use crate::node::NodePort;
 use larder_config::setting;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 /// How often the time of running scripts is checked.
 const CHECK_PERIOD: Duration = Duration::from_millis(10);
 /// Interval at which the notification is repeated, for nodes that were unreachable.
 const NOTIFY_PERIOD: Duration = Duration::from_millis(500);
+
+/// The error for commands that stop waiting for a script.
+pub const BUSY: &str =
+    "BUSY a script has been running for long on these keys. SCRIPT KILL stops it if it has changed nothing";
+
+/// Whether a script is busy on a thread of this node.
+pub fn is_busy_on(node: &dyn NodePort, thread: ThreadId) -> bool {
+    let threshold = Duration::from_millis(node.settings().number(setting!("busy-reply-threshold")));
+    !threshold.is_zero() && node.clients().scripts.running.on(thread).is_some_and(|time| time > threshold)
+}
 
 /// Whether a script is busy on this node.
 pub fn is_busy_here(node: &dyn NodePort) -> bool {

@@ -24,6 +24,7 @@ use crate::spec::InScripts;
 use crate::spec::key_positions::key_positions;
 use crate::spec::lookup::{CommandEntry, Lookup};
 use futures::FutureExt;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, UserNo};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::planted::{Bug, planted};
@@ -44,7 +45,10 @@ const AGAIN: &str = "AGAIN";
 /// A distributed script is registered as long-running once it has waited for this long.
 const WAITED_LONG: Duration = Duration::from_millis(100);
 pub const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
-/// OOM promises that nothing was written, so a script that has written fails with these instead.
+/// The limits that Redis does not have. A script that has met one is undone, even if it has caught the error.
+const NO_MEMORY: &str = "ERR not enough memory for the script or its reply";
+const LONG_REPLY: &str = "ERR the reply is longer than the memory that a script may have";
+const MANY_MESSAGES: &str = "ERR the script has published more than one request may";
 const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
 const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
 pub const NON_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
@@ -76,6 +80,8 @@ pub enum Ending {
     LeftSlot,
     /// It was rolled back, and has to run on an offload thread.
     MustRestart,
+    /// It was rolled back, since it has met the limit that has this error.
+    MetLimit(&'static str),
 }
 
 /// The host of a running script.
@@ -102,8 +108,10 @@ pub struct Runner<'c, 'k> {
     user: Option<Arc<User>>,
     /// Set in a distributed transaction.
     interceptor: Option<&'k dyn Interceptor>,
-    /// Set if the script may be rolled back: it is tentative, or may be restarted on an offload thread.
+    /// Set if the script may be rolled back.
     savepoint: Option<Savepoint>,
+    /// The error of the first limit that it has met.
+    limit: Option<&'static str>,
     is_tentative: bool,
     /// Whether a tentative script has left its slot. It is aborted, and its further calls fail.
     has_left: bool,
@@ -118,7 +126,7 @@ impl Drop for Runner<'_, '_> {
         if let Some(run) = &self.run {
             self.scripts.running.remove(run);
             // Only now is it certain, and the script may have ended before it has noticed.
-            self.interceptor.filter(|_| run.is_killed()).inspect(|interceptor| interceptor.note_killed());
+            self.interceptor.filter(|_| run.is_killed()).inspect(|interceptor| interceptor.discard_writes());
         }
     }
 }
@@ -141,7 +149,9 @@ impl<'c, 'k> Runner<'c, 'k> {
         let is_on_core = interceptor.map_or(may_restart, Interceptor::is_on_core);
         let boot_ns = scripts.host().map_or(larder_base::clock::boot_ns as fn() -> u64, |host| host.env.boot_ns);
         Self {
-            savepoint: (is_tentative || may_restart).then(|| Savepoint::new(context)),
+            savepoint: (is_tentative || may_restart || context.level >= FeatureLevel::UNDONE_REQUESTS)
+                .then(|| Savepoint::new(context)),
+            limit: None,
             is_tentative,
             has_left: false,
             interceptor,
@@ -165,8 +175,13 @@ impl<'c, 'k> Runner<'c, 'k> {
 
     /// Ends the script, and keeps or undoes its changes.
     pub fn end(mut self) -> Ending {
+        let has_effects = self.wrote || self.published_bytes > 0;
+        let limit = self.limit.filter(|_| has_effects && self.context.level >= FeatureLevel::UNDONE_REQUESTS);
+        self.interceptor.filter(|_| limit.is_some()).inspect(|interceptor| interceptor.discard_writes());
         match self.savepoint.take() {
-            Some(savepoint) if self.has_left || self.must_restart => savepoint.rollback(self.context),
+            Some(savepoint) if self.has_left || self.must_restart || limit.is_some() => {
+                savepoint.rollback(self.context)
+            }
             Some(savepoint) => savepoint.release(self.context),
             None => {}
         }
@@ -174,6 +189,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         match () {
             () if self.must_restart => Ending::MustRestart,
             () if self.has_left => Ending::LeftSlot,
+            () if let Some(error) = limit => Ending::MetLimit(error),
             // On a core, the time of one run says little: the thread may have been preempted.
             () => {
                 let was_long = self.pace.is_expensive() || self.pace.has_read_much();
@@ -188,6 +204,12 @@ impl<'c, 'k> Runner<'c, 'k> {
             Some(interceptor) => _ = interceptor.must_stop(Cost::MAX),
             None => self.must_restart = !self.has_left,
         }
+    }
+
+    /// Notes a limit that the script has met, and returns its error.
+    fn meet(&mut self, limit: &'static str) -> &'static str {
+        self.limit.get_or_insert(limit);
+        limit
     }
 
     /// Registers the script as long-running, and returns whether it was killed.
@@ -225,7 +247,7 @@ impl<'c, 'k> Runner<'c, 'k> {
                 .error());
         }
         if self.wrote && entry.is_write() && self.has_written_too_much(entry) {
-            return Err(TOO_MUCH);
+            return Err(self.meet(TOO_MUCH));
         }
         Ok(entry)
     }
@@ -342,10 +364,10 @@ impl<'c, 'k> Runner<'c, 'k> {
         if ran.cut {
             self.must_restart |= context.may_restart_offloaded;
             reply.truncate(0);
-            reply.error("ERR the reply is longer than the memory that a script may have");
+            reply.error(self.limit.get_or_insert(LONG_REPLY));
         } else if ran.failed && self.wrote && reply.as_slice().starts_with(b"-OOM ") {
             reply.truncate(0);
-            reply.error(TOO_LONG);
+            reply.error(self.limit.get_or_insert(TOO_LONG));
         }
         counted.end(ran.failed);
         context.hits += ran.hits;
@@ -379,8 +401,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         if writes && self.savepoint.is_some() {
             self.pace.spend(cost::under_savepoint(entry.spec, args, keyspace));
         }
-        // A savepoint cannot undo a command on a whole database.
-        !self.context.may_restart_offloaded || !(self.pace.is_expensive() || writes && entry.is_everywhere())
+        !self.context.may_restart_offloaded || !self.pace.is_expensive()
     }
 
     /// Executes a command that does not access data.
@@ -453,7 +474,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     fn publish(&mut self, message: Message<'_>, reply: &mut ReplyBuffer) {
         let bytes_max = PUBLISHED_BYTES_MAX.min(self.scripts.request_bytes_max());
         if self.published_bytes > bytes_max {
-            return reply.error(&format!("ERR the script has published more than {} MiB", bytes_max >> 20));
+            return reply.error(self.meet(MANY_MESSAGES));
         }
         let receivers = transactional::record(self.context, message);
         if receivers.is_some() {
@@ -527,7 +548,7 @@ impl Host for Runner<'_, '_> {
     }
 
     fn note_outgrown(&mut self) {
-        self.restart();
+        if self.pace.is_on_core { self.restart() } else { _ = self.meet(NO_MEMORY) }
     }
 }
 

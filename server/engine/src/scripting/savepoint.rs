@@ -1,4 +1,5 @@
-//! The savepoint of a script: all that has to be undone if it leaves its slot, or is moved to an offload thread.
+//! The savepoint of a script: all that has to be undone if it meets a limit, leaves its slot, or is moved
+//! to an offload thread.
 
 use crate::Context;
 use larder_base::planted::{Bug, planted};
@@ -8,7 +9,8 @@ pub(super) struct Savepoint {
     effects: (usize, u64),
     events: usize,
     messages: usize,
-    /// Whether the keyspace keeps an undo log. It starts with the script's first write.
+    /// Whether the keyspace keeps an undo log. It starts with the script's first write. The script of a
+    /// transaction with a savepoint of its own has none, and is undone with all of that.
     has_undo_log: bool,
 }
 
@@ -24,7 +26,8 @@ impl Savepoint {
 
     /// Must be called before each write.
     pub fn prepare_write(&mut self, context: &mut Context<'_>) {
-        if !std::mem::replace(&mut self.has_undo_log, true) {
+        if !context.keyspace.has_savepoint() {
+            self.has_undo_log = true;
             context.keyspace.savepoint();
         }
     }

@@ -17,6 +17,7 @@ use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
 use larder_dispatch::{Dispatcher, key_positions};
 use larder_engine::exec::cost;
+use larder_engine::exec::long_replies::is_undone_for_length;
 use larder_engine::flow::Flow;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
@@ -295,6 +296,12 @@ fn write(dispatcher: &Dispatcher, placeholder: &ReplyPlaceholder, delivered: &De
                 && is_busy_reply(replies.get(placeholder.index)) =>
         {
             Rejection::ExecRefused(Box::new(Rejection::Busy))
+        }
+        Delivery::Applied(replies)
+            if !matches!(placeholder.part, ReplyPart::Alone { .. })
+                && is_undone_for_length(replies.get(placeholder.index)) =>
+        {
+            Rejection::ExecRefused(Box::new(Rejection::ReplyTooLong))
         }
         Delivery::Applied(replies) => {
             if let ReplyPart::First(length) = placeholder.part {

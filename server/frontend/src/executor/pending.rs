@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_dispatch::batch::EncodedBatch;
 use larder_engine::exec::encoded_batch::{self, CommandOptions, Confinement};
+use larder_engine::exec::long_replies;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use std::num::NonZeroUsize;
@@ -25,6 +26,7 @@ pub(super) struct PendingSubBatch {
     pub writes: bool,
     denyoom: bool,
     scripts: bool,
+    returns_data: bool,
     needs_estimate: bool,
     /// If there are transactions among its commands, or batched writes: its segments.
     pub segments: Vec<Segment>,
@@ -66,6 +68,7 @@ impl PendingSubBatch {
             writes: false,
             denyoom: false,
             scripts: false,
+            returns_data: false,
             needs_estimate: false,
             segments: Vec::new(),
             keys: None,
@@ -102,6 +105,7 @@ impl PendingSubBatch {
             writes: self.writes,
             denyoom: self.denyoom,
             scripts: self.scripts,
+            returns_data: self.returns_data,
             needs_estimate: self.needs_estimate,
             ..EncodedBatch::empty(client)
         }
@@ -208,6 +212,7 @@ impl Pending {
             self.has_tentative_script |= options.confinement == Confinement::Tentative;
         }
         sub_batch.denyoom |= entry.has(Flags::DENYOOM);
+        sub_batch.returns_data |= long_replies::returns_data(entry.spec);
         sub_batch.needs_estimate |= entry.needs_estimate(args);
         let (command, is_lowercase) = (entry.index as u16, args[0].first().is_some_and(u8::is_ascii_lowercase));
         self.placeholders.push(ReplyPlaceholder {

@@ -31,7 +31,7 @@ use larder_dispatch::watched_keys::Watch;
 use larder_engine::client::PortKind;
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::exec::{cost, number};
+use larder_engine::exec::{cost, long_replies, number};
 use larder_engine::services::reservation::Reservation;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
@@ -323,6 +323,9 @@ impl ClientExecutor {
         match delivered {
             // Clients check the reply to EXEC for errors, not its elements.
             Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
+            Delivery::Applied(replies) if !replies.is_empty() && long_replies::is_undone_for_length(replies.get(0)) => {
+                Err(Rejection::ExecRefused(Box::new(Rejection::ReplyTooLong)))
+            }
             Delivery::Applied(replies) => {
                 if let Some(reader) = redirects::replica_reader(&self.runner).filter(|_| !transaction.writes) {
                     let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
@@ -413,6 +416,7 @@ impl ClientExecutor {
             writes: transaction.writes,
             denyoom: transaction.denyoom,
             scripts: transaction.iter().any(|(queued, _)| queued.entry.spec.runs_scripts),
+            returns_data: transaction.iter().any(|(queued, _)| long_replies::returns_data(queued.entry.spec)),
             needs_estimate: transaction.iter().any(|(queued, args)| queued.entry.needs_estimate(args)),
             ..EncodedBatch::empty(self.runner.client_id)
         }

@@ -287,6 +287,11 @@ impl DatabaseSnapshotReader {
         }
     }
 
+    /// Undoes a [`Self::keep`] that has taken the items. Nothing may have been read since.
+    pub(crate) fn give_back(&mut self) -> Option<Items> {
+        self.old.take()
+    }
+
     /// Appends a snapshot part of about `bytes`; returns false once everything was read.
     pub(super) fn read(&mut self, items: &Items, bytes: usize, out: &mut bytes::BytesMut) -> bool {
         part::write_header(out, self.database);

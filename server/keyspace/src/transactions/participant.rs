@@ -54,6 +54,11 @@ impl Keyspace {
         self.of(key).all_watches().any(|watches| watches.has_token(key, token))
     }
 
+    /// Whether a blocked command waits for `key` of the selected database.
+    pub fn is_awaited(&self, key: &[u8]) -> bool {
+        self.of(key).watches.is_awaited(key)
+    }
+
     /// Whether a transaction has locked a key that is watched with `token`. It may have committed already.
     pub fn is_watched_key_locked(&self, token: &WatchToken) -> bool {
         if planted(Bug::WatchIgnoresLocks) {
@@ -174,7 +179,7 @@ impl Keyspace {
     }
 
     /// Begins to record changes, until [`Keyspace::release`] or [`Keyspace::rollback`]. The caller must hold the lock
-    /// until then, and must not clear or swap databases, move regions or read from a snapshot reader.
+    /// until then, and must not move regions or read from a snapshot reader.
     ///
     /// # Panics
     /// If there is a savepoint already.
@@ -186,6 +191,10 @@ impl Keyspace {
             region.change_log.iter_mut().for_each(|log| log.savepoint());
             region.value_cursors.savepoint();
         }
+    }
+
+    pub fn has_savepoint(&self) -> bool {
+        self.own.undo.is_some()
     }
 
     /// Keeps the changes since the savepoint, and sets the tokens of the watched keys among them.

@@ -4,6 +4,9 @@
 //! of changes that were made in place, and at most one whole value. Once it has that value, it records nothing more. A
 //! rollback puts the value back, applies the inverses from the last to the first, and restores the deadline.
 //!
+//! A flush or a swap of databases closes the log and begins a new one, which is rolled back first. A flush keeps the
+//! former items, so both take O(1).
+//!
 //! A rollback need not tell the snapshot reader: it saved each of these keys before the first change.
 
 use crate::cache::{Annotation, AnnotationBuf};
@@ -13,7 +16,7 @@ use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
 use crate::storage::table::Found;
 use crate::store::Region;
-use crate::{Annotated, HashSeed, ValueRef, WatchToken};
+use crate::{Annotated, HashSeed, ValueRef, WatchToken, reclaim};
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use std::collections::HashMap;
@@ -38,6 +41,15 @@ pub(crate) struct UndoLog {
     blessings: Vec<(DatabaseNo, u64, bool)>,
     /// Stands for the keys whose values cannot be restored.
     pub(super) panic_mark: u64,
+    /// The earlier logs of this savepoint, each with the change that has closed it.
+    closed: Vec<(UndoLog, DatabaseChange)>,
+}
+
+/// A change of whole databases.
+pub(crate) enum DatabaseChange {
+    Swap(DatabaseNo, DatabaseNo),
+    /// With the former items, unless the snapshot reader has taken them.
+    Flush(DatabaseNo, Option<Box<Items>>),
 }
 
 /// How to restore one key.
@@ -221,7 +233,17 @@ impl UndoLog {
         }
     }
 
+    /// Must be called when whole databases change.
+    pub(crate) fn close(&mut self, change: DatabaseChange) {
+        let (records, index) = (std::mem::take(&mut self.records), std::mem::take(&mut self.index));
+        let blessings = std::mem::take(&mut self.blessings);
+        self.closed.push((Self { records, index, blessings, ..Self::default() }, change));
+    }
+
     fn clear(&mut self) {
+        if !self.closed.is_empty() {
+            reclaim::later(std::mem::take(&mut self.closed));
+        }
         let used = self.index.len();
         self.records[..used].iter_mut().for_each(Record::clear);
         self.index.clear();
@@ -300,9 +322,27 @@ impl Region {
         }
     }
 
+    /// Must be called when an item is added.
+    #[inline]
+    pub(crate) fn journal_added(&mut self, key: &[u8]) {
+        if !self.key_journals.is_empty() && !self.is_dry_run {
+            self.key_journals.note(self.database, key, None);
+        }
+    }
+
+    /// Must be called before an item is removed.
+    #[inline]
+    pub(crate) fn journal_removed(&mut self, at: Ref) {
+        if !self.key_journals.is_empty() && !self.is_dry_run {
+            let heap = &self.items.heap;
+            self.key_journals.note(self.database, heap.key(at), Some(heap.deadline(at).unwrap_or(0)));
+        }
+    }
+
     /// Removes an item with its blessing.
     pub(crate) fn remove_item(&mut self, hash: u64, found: Found) {
         self.change_blessing(hash, found.at, false);
+        self.journal_removed(found.at);
         self.items.remove(hash, found);
     }
 
@@ -316,15 +356,42 @@ impl Region {
 
     pub(super) fn rollback(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
-        self.leases.rollback();
         self.value_cursors.rollback();
+        let selected = self.database;
+        self.restore_keys(&mut log);
+        while let Some((mut earlier, change)) = log.closed.pop() {
+            self.restore_databases(change);
+            self.restore_keys(&mut earlier);
+            earlier.clear();
+        }
+        self.leases.rollback();
         match &mut self.change_log {
             // A collection whose edit has panicked stays absent.
             Some(changes) if log.panic_mark != 0 => changes.lose_track(),
             Some(changes) => changes.rollback(),
             None => {}
         }
-        let selected = self.database;
+        for (database, key, tokens) in &log.tokens {
+            self.select(*database);
+            tokens.iter().for_each(|token| self.watches.add(key, token));
+        }
+        self.select(selected);
+        log.clear();
+        self.spare_undo = Some(log);
+    }
+
+    fn restore_databases(&mut self, change: DatabaseChange) {
+        match change {
+            DatabaseChange::Swap(one, other) => self.swap_databases(one, other),
+            DatabaseChange::Flush(database, items) => {
+                self.select(database);
+                let items = items.map(|items| *items).or_else(|| self.snapshot_reader.as_mut()?.give_back());
+                reclaim::later(std::mem::replace(&mut self.items, items.expect("the snapshot reader has them")));
+            }
+        }
+    }
+
+    fn restore_keys(&mut self, log: &mut UndoLog) {
         for record in &mut log.records[..log.index.len()] {
             self.select(record.database);
             self.items.relieve_backlog();
@@ -338,13 +405,6 @@ impl Region {
                 None => self.items.heap.protection.set_blessed(hash, false),
             }
         }
-        for (database, key, tokens) in &log.tokens {
-            self.select(*database);
-            tokens.iter().for_each(|token| self.watches.add(key, token));
-        }
-        self.select(selected);
-        log.clear();
-        self.spare_undo = Some(log);
     }
 
     fn restore_base(&mut self, record: &mut Record) {
@@ -360,7 +420,10 @@ impl Region {
         };
         let content = match base {
             Base::Current => return,
-            Base::Absent => return found.into_iter().for_each(|found| self.items.remove(hash, found)),
+            Base::Absent => {
+                found.iter().for_each(|found| self.journal_removed(found.at));
+                return found.into_iter().for_each(|found| self.items.remove(hash, found));
+            }
             Base::String => Content::Value(&record.bytes),
             Base::Compact => Content::Compact(&record.bytes),
             Base::Large(large) => Content::Large(large),
@@ -370,6 +433,7 @@ impl Region {
             None => {
                 let tick = self.use_at(None);
                 self.items.insert(hash, key, content, deadline, tick);
+                self.journal_added(key);
             }
         }
     }

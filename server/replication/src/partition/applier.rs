@@ -3,8 +3,10 @@
 //!
 //! The result depends on the state and the entry alone, not on where it was interrupted.
 
+use super::cutoff::Cutoff;
 use super::entry::{Applied, Entry, Ineffective, LogId, Mutations, Payload, StoredMembership};
 use super::prefetch::Prefetcher;
+use super::reply_guard::{Output, ReplyGuard};
 use super::state::PartitionState;
 use super::sub_batch::Replies;
 use super::{event_stream, tracked_requests};
@@ -40,6 +42,8 @@ pub(super) struct EntryApplier {
     /// This node's own size thresholds and feature level, restored at the end. Those of the entry apply meanwhile.
     own: (Limits, FeatureLevel),
     progress: Progress,
+    /// Set while speculative execution is offloaded.
+    pub cutoff: Option<Arc<Cutoff>>,
 }
 
 /// How far an entry is applied, and what its commands have produced.
@@ -53,6 +57,8 @@ struct Progress {
     out: ReplyBuffer,
     /// The remaining reply budget of the current sub-batch.
     budget: ReplyBudget,
+    /// Only speculative execution can undo a request, since the other replicas do not run its reads.
+    guard: ReplyGuard,
     /// The length of `out` beyond which the reads of the current sub-batch are cut.
     cut_at: usize,
     /// For each sub-batch, the offset of its replies in `out`, and where each of them ends.
@@ -193,6 +199,7 @@ impl EntryApplier {
             out: ReplyBuffer::default(),
             budget: ReplyBudget::new(state.reply_bytes_max()),
             ends: Vec::with_capacity(if reply { mutations.batches.len() } else { 0 }),
+            guard: ReplyGuard::default(),
             cut_at: usize::MAX,
             notes: Vec::new(),
             skipped: Vec::new(),
@@ -204,7 +211,7 @@ impl EntryApplier {
             tracked: None,
             panic_mark: state.keyspace.panic_mark(),
         };
-        Self { id, mutations, own, progress }
+        Self { id, mutations, own, progress, cutoff: None }
     }
 
     /// Begins to apply an entry. One without commands is applied at once; its result is returned as `Err`.
@@ -256,6 +263,9 @@ impl EntryApplier {
         let senders = state.senders.iter().position(|(seed, _)| *seed == mutations.seed);
         while let Some(batch) = mutations.batches.get(progress.next.0) {
             let (index, offset) = progress.next;
+            if self.cutoff.as_ref().is_some_and(|cutoff| !cutoff.admits(index)) {
+                break;
+            }
             if progress.reply && progress.ends.len() == index {
                 progress.ends.push((progress.out.len(), SmallVec::new()));
                 progress.notes.push(Replies::default());
@@ -333,6 +343,13 @@ impl Progress {
         client: ClientId,
     ) -> Result<bool, BatchError> {
         let later = &pass.mutations.batches[self.next.0 + 1..];
+        if self.effects.is_some() && self.next.1 == 0 {
+            self.guard = ReplyGuard::of(state, batch);
+        }
+        let is_guarded = self.guard.is_needed();
+        if is_guarded && pass.cost_max != Cost::MAX {
+            return Ok(false);
+        }
         let mut reader = BatchReader::starting_at(batch, self.next.1);
         while !reader.is_at_end() {
             let key_hash = pass.prefetcher.next_hash(&mut state.keyspace, &reader, later);
@@ -342,6 +359,10 @@ impl Progress {
                 if self.tracked.is_some() {
                     pass.prefetcher.include_reads();
                 }
+            } else if is_guarded {
+                self.call_guard(state, ReplyGuard::before, self.next.1);
+                self.apply_command(state, pass, &command, key_hash, client);
+                self.call_guard(state, ReplyGuard::after, self.next.1 + command.bytes);
             } else if !self.apply_command(state, pass, &command, key_hash, client) {
                 return Ok(false);
             }
@@ -349,6 +370,18 @@ impl Progress {
             self.next.1 += command.bytes;
         }
         Ok(true)
+    }
+
+    fn call_guard(
+        &mut self,
+        state: &mut PartitionState,
+        call: fn(&mut ReplyGuard, usize, &mut PartitionState, Output<'_>),
+        offset: usize,
+    ) {
+        if let Some((start, ends)) = self.ends.last_mut() {
+            let output = Output { out: &mut self.out, start: *start, ends, effects: self.effects.as_mut() };
+            call(&mut self.guard, offset, state, output);
+        }
     }
 
     /// Handles a request id, which identifies the commands that follow it.
@@ -463,7 +496,8 @@ impl Progress {
             effects.prepare(options);
         }
         self.budget.begin(command.continues);
-        let limit = reply_limit(self.budget.bytes_for(spec, handler.1), handler.1, pass.cost_max);
+        let limit =
+            reply_limit(self.budget.bytes_for(spec, handler.1, self.guard.can_undo()), handler.1, pass.cost_max);
         let room = self.cut_at.saturating_sub(mark);
         let may_cut = room < limit.bytes() && !handler.1;
         let limit = if may_cut { ReplyLimit::Abandon(room) } else { limit };
@@ -471,11 +505,18 @@ impl Progress {
         let seed = seed_of(pass.mutations.seed, self.number);
         let may_restart_offloaded = spec.runs_scripts && pass.cost_max != Cost::MAX;
         let invocation = Invocation { caller, client, options, now: state.clock, tick, seed, may_restart_offloaded };
-        let command = DataCommand { spec, handler, args, key_hash };
-        let execution = state.execute(command, invocation, limit, pass.timing, &mut self.out);
+        let data = DataCommand { spec, handler, args, key_hash };
+        let execution = state.execute(data, invocation, limit, pass.timing, &mut self.out);
         if execution.is_abandoned {
             self.skips_rest = may_cut && execution.outcome.cut;
             return self.skips_rest;
+        }
+        if execution.outcome.cut
+            && !handler.1
+            && self.guard.lifts(&mut self.budget, state, &pass.mutations.batches[self.next.0], self.next.1)
+        {
+            self.out.truncate(mark);
+            return self.execute(state, pass, &BatchCommand { continues: true, ..*command }, handler, key_hash, client);
         }
         self.budget.spend(self.out.len() - mark);
         pass.spent = pass.spent.saturating_add(execution.outcome.spent);
@@ -501,93 +542,4 @@ impl Progress {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::partition::Role;
-    use crate::partition::entry::LeaderId;
-    use crate::partition::sub_batch::Sender;
-    use crate::partition::testing::{encode, partition};
-    use bytes::Bytes;
-    use proptest::prelude::*;
-
-    const COMMANDS: &[&[&str]] = &[
-        &["set", "s", "1"],
-        &["incr", "s"],
-        &["append", "s", "xyz"],
-        &["rpush", "l", "c", "a", "b", "a"],
-        &["sort", "l", "alpha", "store", "m"],
-        &["lrange", "l", "0", "-1"],
-        &["sadd", "set", "1", "2", "3", "x", "y"],
-        &["spop", "set"],
-        &["srandmember", "set", "2"],
-        &["sunionstore", "all", "set", "set"],
-        &["lrem", "l", "0", "a"],
-        &["getrange", "s", "0", "-1"],
-    ];
-
-    fn entry(index: u64, batches: &[Vec<usize>]) -> Entry {
-        let batches = batches
-            .iter()
-            .map(|batch| batch.iter().map(|at| encode(COMMANDS[*at])).collect::<Vec<_>>().concat().into())
-            .collect::<Vec<Bytes>>();
-        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let mutations =
-            Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, batches };
-        Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
-    }
-
-    #[test]
-    fn only_a_long_read_of_an_interruptible_pass_is_abandoned() {
-        let (short, long) = (cost::REPLY_BYTES_MAX, cost::REPLY_BYTES_MAX + 1);
-        assert_eq!(reply_limit(long, false, 1000), ReplyLimit::Abandon(short));
-        assert_eq!(reply_limit(short, false, 1000), ReplyLimit::Fail(short));
-        assert_eq!(reply_limit(long, true, 1000), ReplyLimit::Fail(long));
-        assert_eq!(reply_limit(long, false, Cost::MAX), ReplyLimit::Fail(long));
-    }
-
-    #[test]
-    fn the_leader_cuts_the_reads_beyond_the_limit_of_their_sub_batch() {
-        let partition = partition(Role::Leader);
-        let mut state = partition.lock();
-        let sender = |bytes| Sender { client: ClientId::NONE, reply_bytes_max: std::num::NonZeroU32::new(bytes) };
-        state.senders.push_front((9, vec![sender(0), sender(20), sender(100)]));
-        let entry = entry(1, &[vec![0, 3], vec![11, 5, 11], vec![5, 11]]);
-        let Ok(mut applying) = EntryApplier::begin(&mut state, &entry, true) else { panic!("it has commands") };
-        assert!(applying.run(&mut state, Cost::MAX).unwrap());
-        let ends: Vec<_> = applying.end(&mut state).0.into_iter().flatten().map(|it| it.ends.to_vec()).collect();
-        assert_eq!(ends, [vec![5, 9], vec![7, 7, 7], vec![32, 39]]);
-    }
-
-    proptest! {
-        /// One replica applies the entries in one go, the others with interruptions: all end with the same content and
-        /// replies.
-        #[test]
-        fn interruptions_change_nothing(
-            entries in prop::collection::vec(prop::collection::vec(prop::collection::vec(0..COMMANDS.len(), 0..6), 1..4), 1..4),
-            cost_min in cost::COMMAND..3000,
-        ) {
-            let replicas = [(true, Cost::MAX), (true, cost_min), (false, cost_min)].map(|(reply, cost_min)| {
-                let partition = partition(Role::Follower(None));
-                let mut answers = Vec::new();
-                for (index, batches) in entries.iter().enumerate() {
-                    let mut state = partition.lock();
-                    let Ok(mut applying) = EntryApplier::begin(&mut state, &entry(index as u64 + 1, batches), reply) else {
-                        panic!("it has commands");
-                    };
-                    let mut cost_max = cost_min;
-                    while !applying.run(&mut state, cost_max).unwrap() {
-                        // One command may take more than was allowed.
-                        cost_max = cost_max.saturating_mul(2);
-                    }
-                    let applied = applying.end(&mut state).0;
-                    answers.extend(applied.into_iter().flatten().map(|replies| (replies.bytes, replies.ends)));
-                }
-                let state = partition.lock();
-                (state.keyspace.digest(), state.applied, answers)
-            });
-            prop_assert_eq!(&replicas[0], &replicas[1]);
-            prop_assert_eq!((replicas[0].0, replicas[0].1), (replicas[2].0, replicas[2].1));
-            prop_assert!(replicas[2].2.is_empty());
-        }
-    }
-}
+mod tests;

@@ -281,7 +281,7 @@ impl LockTicket {
                 waiter.earlier_locks = state.keyspace.transactions().lock_ids().collect();
             }
             (waiter.wake, state.lock_queue.checked_at) = (Some(wake), None);
-            state.waiters.env
+            *state.waiters.env
         };
         while (env.boot_ns)() < self.until_ns {
             if env.timeout(STALL_TIMEOUT, &mut woken).await.is_some() {

@@ -51,6 +51,9 @@ pub trait LockedState: Deref<Target = PartitionState> {
     /// Whether an item may have a deadline up to `time`.
     fn may_expire_by(&mut self, time: UnixMs) -> bool;
 
+    /// The state, if the lock is exclusive.
+    fn exclusive(&mut self) -> Option<&mut PartitionState>;
+
     /// See [`PartitionState::execute`].
     fn execute(
         &mut self,
@@ -71,6 +74,11 @@ impl<Exclusive: DerefMut<Target = PartitionState>> LockedState for Exclusive {
 
     fn may_expire_by(&mut self, time: UnixMs) -> bool {
         self.keyspace.has_deadline_by(time)
+    }
+
+    #[inline(always)]
+    fn exclusive(&mut self) -> Option<&mut PartitionState> {
+        Some(self)
     }
 
     #[inline(always)]
@@ -205,6 +213,11 @@ impl LockedState for SharedGuard<'_> {
 
     fn may_expire_by(&mut self, _: UnixMs) -> bool {
         true
+    }
+
+    #[inline(always)]
+    fn exclusive(&mut self) -> Option<&mut PartitionState> {
+        None
     }
 
     #[inline(always)]

@@ -13,6 +13,7 @@
 //! replica has then diverged, and resyncs from another one (`raft::resync`).
 
 use super::applier::EntryApplier;
+use super::cutoff::Cutoff;
 use super::entry::{Applied, Entry, LeaderId, LogId, Mutations, Payload, StoredMembership};
 use super::guarded::{Partition, PartitionGuard};
 use super::role::Role;
@@ -163,6 +164,14 @@ impl PartitionState {
     }
 }
 
+/// The commands that are executed speculatively.
+pub(crate) struct Speculation {
+    pub mutations: Arc<Mutations>,
+    /// Whether memory is full, so that scripts must not call commands that allocate.
+    pub is_full: bool,
+    pub cutoff: Arc<Cutoff>,
+}
+
 /// The result of speculative execution.
 pub(crate) enum SpeculationOutcome {
     /// The commands had effects: these encoded batches must enter the log.
@@ -199,15 +208,14 @@ impl Partition {
     }
 
     /// Executes commands speculatively. After an error their effects are unknown, so the next entry triggers a resync.
-    /// `is_full` says whether memory is full. `boot_ns` reads the lease clock.
+    /// `boot_ns` reads the lease clock.
     pub(crate) async fn execute_speculatively(
         self: &Arc<Self>,
         leader_id: LeaderId,
-        mutations: Arc<Mutations>,
-        is_full: bool,
+        speculation: Speculation,
         boot_ns: fn() -> u64,
     ) -> Result<SpeculationOutcome, BatchError> {
-        match self.begin_speculation(self.locked().await, leader_id, mutations, is_full, boot_ns) {
+        match self.begin_speculation(self.locked().await, leader_id, speculation, boot_ns) {
             SpeculationStart::Done(first) => first,
             // There is no result if the process is ending.
             SpeculationStart::Offloaded(first) => first.await.unwrap_or(Err(BatchError::Malformed)),
@@ -218,8 +226,7 @@ impl Partition {
         self: &Arc<Self>,
         mut state: PartitionGuard<'_>,
         leader_id: LeaderId,
-        mutations: Arc<Mutations>,
-        is_full: bool,
+        Speculation { mutations, is_full, cutoff }: Speculation,
         boot_ns: fn() -> u64,
     ) -> SpeculationStart {
         if !state.may_speculate(leader_id) {
@@ -256,6 +263,7 @@ impl Partition {
             Ok(false) => {}
             Err(error) => return SpeculationStart::Done(Err(error)),
         }
+        applying.cutoff = Some(cutoff);
         let work = self.begin_offload(state);
         let (done, first) = oneshot::channel();
         let partition = Arc::clone(self);
@@ -481,7 +489,8 @@ mod tests {
         let set = encode(&["set", "k", "v"]);
         let torn = set.slice(..set.len() - 1);
         let commands = mutations(2, vec![set, torn]);
-        assert!(leader.execute_speculatively(leader_id, commands, false, || 0).await.is_err());
+        let speculation = Speculation { mutations: commands, is_full: false, cutoff: Arc::default() };
+        assert!(leader.execute_speculatively(leader_id, speculation, || 0).await.is_err());
         let mut state = leader.lock();
         assert!(state.has_uncommitted());
         assert!(matches!(

@@ -3,9 +3,12 @@
 use super::entry::{Applied, Ineffective};
 use bytes::Bytes;
 use larder_base::ids::{ClientId, NodeNo};
+use larder_base::limits::BATCH_COMMANDS_MAX;
 use larder_engine::CommandSpec;
 use larder_engine::client::monitors;
 use larder_engine::exec::run::RunOutcome;
+use larder_engine::internal::blocked::DEFERRED_REPLY;
+use larder_engine::scripting::busy::BUSY;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -22,7 +25,8 @@ pub struct SubBatch {
     pub count: u32,
     /// Whether a command may allocate. The sub-batch then waits until it fits the memory budget of all replicas.
     pub grows: bool,
-    /// Whether a command runs scripts. The sub-batch is then executed speculatively, and its effects enter the log.
+    /// Whether a command runs scripts, or may have to be [undone](super::reply_guard). The sub-batch is then executed
+    /// speculatively, and its effects enter the log.
     pub scripts: bool,
     /// Set for EXEC under WATCH: the token is set when a watched key changes. If that happens before the sub-batch
     /// would be applied, its outcome is [`SubBatchOutcome::Dirty`].
@@ -104,6 +108,18 @@ pub struct Replies {
 }
 
 impl Replies {
+    /// The same reply to each of `count` commands.
+    pub fn repeated(count: u32, line: &str) -> Self {
+        let count = (count as usize).min(BATCH_COMMANDS_MAX);
+        let ends = (1..=count).map(|number| (number * line.len()) as u32).collect();
+        Self { bytes: line.repeat(count).into(), ends, ..Self::default() }
+    }
+
+    /// The replies to `count` commands that have stopped waiting for a script.
+    pub fn busy(count: u32) -> Self {
+        Self::repeated(count, &format!("-{BUSY}\r\n"))
+    }
+
     /// A single reply.
     pub fn one(bytes: Bytes) -> Self {
         Self { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Self::default() }
@@ -147,6 +163,15 @@ impl Replies {
     /// The position of the first command that was not executed: a script that was rolled back.
     pub fn first_skipped(&self) -> Option<usize> {
         (0..self.len()).find(|at| self.get(*at).is_empty())
+    }
+
+    /// The position of the first command that its leader has [deferred](super::pipelines).
+    #[inline]
+    pub fn first_deferred(&self) -> Option<usize> {
+        if !self.bytes.ends_with(DEFERRED_REPLY) {
+            return None;
+        }
+        (0..self.len()).find(|at| self.get(*at) == DEFERRED_REPLY)
     }
 
     /// Replaces the replies from a position on by `rest`.

@@ -1,8 +1,9 @@
 //! The entry builder: chooses the waiting sub-batches that form the next log entry.
 
 use super::inbox::Inbox;
-use crate::partition::{Fences, Refusal, SubBatch, SubBatchOutcome, merge};
+use crate::partition::{Fences, Refusal, Replies, SubBatch, SubBatchOutcome, merge};
 use crate::persistence_hooks::write_gate;
+use larder_base::ids::ClientId;
 use larder_engine::internal::transaction;
 use std::collections::VecDeque;
 
@@ -168,6 +169,26 @@ impl Queue {
         rest.into_iter().rev().for_each(|sub_batch| self.waiting.push_front(sub_batch));
     }
 
+    /// Answers BUSY to the sub-batches of clients, and to the steps that begin or commit their transactions. The
+    /// node's own work keeps waiting.
+    pub(super) fn refuse_as_busy(&mut self, inbox: &Inbox) {
+        let unless_refused = |sub_batch: SubBatch| {
+            let is_refused = match transaction::is_step(&sub_batch.encoded) {
+                true => !transaction::only_releases(&sub_batch.encoded),
+                false => sub_batch.client != ClientId::NONE,
+            };
+            if !is_refused {
+                return Some(sub_batch);
+            }
+            let _ = sub_batch.done.send(SubBatchOutcome::Applied(Replies::busy(sub_batch.count)));
+            None
+        };
+        self.waiting.extend(std::iter::from_fn(|| inbox.next()));
+        self.waiting = self.waiting.drain(..).filter_map(unless_refused).collect();
+        self.long = self.long.drain(..).filter_map(unless_refused).collect();
+        self.held_back = self.held_back.drain(..).filter_map(unless_refused).collect();
+    }
+
     /// Refuses all sub-batches, since this replica cannot commit them.
     pub(super) fn refuse_all(self) {
         self.deferred.into_iter().for_each(EntryBuilder::refuse);
@@ -188,6 +209,15 @@ impl EntryBuilder {
         self.commands += sub_batch.count;
         self.bytes += sub_batch.encoded.len();
         self.sub_batches.push(sub_batch);
+    }
+
+    /// Takes the sub-batches from a position on out of the entry.
+    pub(super) fn split_off(&mut self, position: usize) -> Self {
+        let mut rest = Self::default();
+        self.sub_batches.drain(position..).for_each(|sub_batch| rest.add(sub_batch));
+        self.commands -= rest.commands;
+        self.bytes -= rest.bytes;
+        rest
     }
 
     /// Whether it must be the only entry in flight: it has scripts, or a transaction under WATCH.

@@ -171,6 +171,9 @@ impl Run<'_> {
         };
         let mut out = ReplyBuffer::new(options.version);
         let ran = run_one(spec, handler, context, args, &mut out, self.setup.bytes_max);
+        if ran.cut {
+            return Err(Stop::TooLarge);
+        }
         self.lookups += RunOutcome { changes: 0, ..ran };
         // Short commands can create long values. The factor allows for values being larger in memory than encoded.
         let bytes_max = self.setup.bytes_max + 4 * self.inputs.bytes;

@@ -176,8 +176,8 @@ pub(super) struct Outcome {
     pub rounds: u64,
     /// The length of the values, dry runs, replies and programs that have travelled.
     pub moved_bytes: u64,
-    /// Whether SCRIPT KILL has discarded its writes.
-    pub is_killed: bool,
+    /// Whether SCRIPT KILL or a script's limit has discarded its writes.
+    pub is_discarded: bool,
 }
 
 /// What the partitions have supplied.
@@ -294,10 +294,10 @@ impl Run<'_> {
                     let writes_before = self.writes.count;
                     let ended = self.run_script().await?;
                     let has_failed = ended.reply.starts_with(b"-");
-                    if ended.is_killed && (self.writes.count > writes_before || !has_failed) {
+                    if ended.is_discarded && (self.writes.count > writes_before || !has_failed) {
                         let reply = if has_failed { ended.reply } else { error(KILLED) };
                         let replies = replies_of(setup.commands.iter().map(|_| &reply));
-                        return Ok(Outcome { replies, is_killed: true, ..Outcome::default() });
+                        return Ok(Outcome { replies, is_discarded: true, ..Outcome::default() });
                     }
                     messages.extend(ended.messages);
                     monitored.extend(ended.monitored.into_iter().map(|call| (position as u32, call)));
@@ -341,7 +341,7 @@ impl Run<'_> {
         result.or_else(|stop| {
             script
                 .abort()
-                .filter(|ended| ended.is_killed)
+                .filter(|ended| ended.is_discarded)
                 .map(|ended| Ended { reply: Bytes::new(), ..ended })
                 .ok_or(stop)
         })

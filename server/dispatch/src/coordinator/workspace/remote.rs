@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_base::random::mix;
 use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::long_replies::is_over_limit;
 use larder_engine::internal::transaction::program::Step;
 use larder_protocol::Flags;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -97,7 +98,7 @@ impl Run<'_> {
             self.run_ahead(&calls, true).await?;
         }
         let front = self.places.remote.get(name).and_then(|remote| remote.ahead.front());
-        front.map(|(_, reply)| Some(reply.clone())).ok_or(Stop::TooLarge)
+        front.filter(|(_, reply)| !is_over_limit(reply)).map(|(_, reply)| Some(reply.clone())).ok_or(Stop::TooLarge)
     }
 
     /// Makes a call on a large key. `None`, with nothing done, if the value was fetched instead.

@@ -41,7 +41,7 @@ pub(super) struct Ended {
     pub messages: Vec<PendingMessage>,
     /// Its calls, for MONITOR.
     pub monitored: Vec<Bytes>,
-    pub is_killed: bool,
+    pub is_discarded: bool,
 }
 
 /// A script's coroutine. It is resumed with the reply to its call, or with `None` to abort it.
@@ -55,8 +55,8 @@ impl Script {
     pub fn new(setup: Arc<Setup>, position: usize, tick: Tick, is_on_core: bool) -> Option<Self> {
         let stack = SPARE_STACKS.with_borrow_mut(Vec::pop).or_else(|| DefaultStack::new(STACK_BYTES).ok())?;
         let coroutine = Coroutine::with_stack(stack, move |yielder, first: Option<Bytes>| {
-            let (is_aborted, is_killed) = (Cell::new(first.is_none()), Cell::new(false));
-            run(&setup, position, tick, &Host { yielder, setup: &setup, is_on_core, is_aborted, is_killed })
+            let (is_aborted, is_discarded) = (Cell::new(first.is_none()), Cell::new(false));
+            run(&setup, position, tick, &Host { yielder, setup: &setup, is_on_core, is_aborted, is_discarded })
         });
         Some(Self(Some(SendWrapper::new(coroutine))))
     }
@@ -100,7 +100,7 @@ fn run(setup: &Setup, position: usize, tick: Tick, host: &Host<'_>) -> Ended {
         run_one(call.spec, handler, context, call.args, &mut out, REPLY_BYTES_MAX);
     }
     setup.scratch_pool.give_back(unused, [].into_iter());
-    Ended { reply: out.take(), messages, monitored: monitors::take_calls(), is_killed: host.is_killed.get() }
+    Ended { reply: out.take(), messages, monitored: monitors::take_calls(), is_discarded: host.is_discarded.get() }
 }
 
 struct Host<'a> {
@@ -108,7 +108,7 @@ struct Host<'a> {
     setup: &'a Setup,
     is_on_core: bool,
     is_aborted: Cell<bool>,
-    is_killed: Cell<bool>,
+    is_discarded: Cell<bool>,
 }
 
 impl Host<'_> {
@@ -142,8 +142,8 @@ impl Interceptor for Host<'_> {
         &self.setup.waits
     }
 
-    fn note_killed(&self) {
-        self.is_killed.set(true);
+    fn discard_writes(&self) {
+        self.is_discarded.set(true);
     }
 
     fn time_us(&self) -> u64 {

@@ -171,8 +171,8 @@ fn any_conflict(locks: &Transactions, batch: &[u8]) -> bool {
 pub enum Access {
     /// It takes locks for this transaction.
     Acquires(TransactionId),
-    /// It is one partition's part of a DBSIZE, KEYS, RANDOMKEY or SCAN outside of a transaction. Such a command is not
-    /// atomic, so it waits only for the transactions that may have committed before it arrived.
+    /// It is one partition's part of a DBSIZE, KEYS, RANDOMKEY or SCAN outside of a transaction. Such a command takes
+    /// no locks, and waits only for the transactions that may have committed before it arrived.
     Lists,
     Other,
 }

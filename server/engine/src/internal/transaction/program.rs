@@ -144,7 +144,7 @@ pub(super) fn dry_run(context: &mut Context<'_>, conditions: Conditions, program
         if handler.1 {
             (inner.hot_keys, inner.sample) = (None, None);
         }
-        let ran = run_one(step.spec, handler, inner, args, &mut one, budget.bytes_for(step.spec, handler.1));
+        let ran = run_one(step.spec, handler, inner, args, &mut one, budget.bytes_for(step.spec, handler.1, true));
         if step.wants_reply {
             (context.hits, context.misses, wanted) = (context.hits + ran.hits, context.misses + ran.misses, wanted - 1);
             budget.spend(one.len());

@@ -1,9 +1,9 @@
 //! Commands on all partitions in the connection's scope. On the client port that is the whole cluster; on the cluster
 //! port it is what is shown as this node's, as clients of Redis Cluster expect.
 
-use super::Runner;
 use super::distributed::Occasion;
 use super::redirects::ClusterView;
+use super::{Runner, key_listing};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_base::shards::{FORMER_MASTER_NS, HISTORY_NS};
@@ -160,6 +160,9 @@ impl Runner {
                 if entry.is_write() {
                     fragments.iter().for_each(|fragment| self.written.mark(fragment.partition));
                 }
+                if key_listing::needs_journals(self, entry, &fragments) {
+                    return self.list_keys(entry, run, &fragments, out).await;
+                }
                 let results = self.run_fragments(entry, run, &fragments).await;
                 if !entry.spec.once_everywhere && results.iter().any(|result| matches!(result, Err(Failure::KeysMoved)))
                 {
@@ -172,6 +175,23 @@ impl Runner {
             Handler::Scan(_, Scan::Keys) => self.scan(entry, None, args, out).await,
             _ => Err(Rejection::BadKeys),
         }
+    }
+
+    /// KEYS or DBSIZE. If the journals keep getting lost, it runs as a transaction.
+    async fn list_keys(
+        &mut self,
+        entry: &CommandEntry,
+        run: DataFn,
+        fragments: &[Fragment],
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        const ATTEMPTS_MAX: usize = 3;
+        for _ in 0..ATTEMPTS_MAX {
+            if Box::pin(key_listing::answer(self, entry, run, fragments, out)).await? {
+                return Ok(());
+            }
+        }
+        Box::pin(self.transact(entry, fragments[0].command.get(0), Occasion::ExpensiveFragments, out)).await
     }
 
     /// The partitions in the connection's scope, in order. In single-partition mode, only the first one has any.

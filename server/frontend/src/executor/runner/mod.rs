@@ -3,6 +3,7 @@
 mod all_partitions;
 pub mod distributed;
 mod fanout;
+mod key_listing;
 mod local_fanout;
 mod migrate;
 mod migrate_target;

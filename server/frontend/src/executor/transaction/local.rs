@@ -11,6 +11,7 @@ use super::queue::{QueuedWork, Transaction};
 use crate::executor::ClientExecutor;
 use crate::executor::pending::ReplyPart;
 use crate::executor::recorder::{Completion, Took};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_dispatch::local_check::check_local;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
@@ -18,6 +19,7 @@ use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_engine::exec::long_replies::Forecast;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +44,17 @@ impl ClientExecutor {
         else {
             return false;
         };
+        let mut budget = ReplyBudget::new(guard.reply_bytes_max());
+        if transaction.writes && guard.level >= FeatureLevel::UNDONE_REQUESTS {
+            // Only a sub-batch can be undone.
+            let mut forecast = Forecast::default();
+            guard.keyspace.select(work.options.database);
+            transaction.commands().for_each(|(entry, args)| forecast.add(entry.spec, args, &guard.keyspace));
+            if forecast.end_request(guard.reply_bytes_max()) {
+                return false;
+            }
+            budget.lift();
+        }
         self.spent += cost;
         match watch.first().map(|watch| &watch.location) {
             None => {}
@@ -55,14 +68,13 @@ impl ClientExecutor {
         }
         let start = out.len();
         out.array_header(transaction.entries.len());
-        let mut budget = ReplyBudget::new(guard.reply_bytes_max());
         for (queued, args) in transaction.iter() {
             let (entry, spec, seed) = (queued.entry, queued.spec(self.runner.session.port), self.runner.rng.next_u64());
             self.runner.recorder.begin(entry);
             let Some(handler) = spec.handler.data() else { continue };
             let mark = out.len();
             let limit = match transaction.writes {
-                true => ReplyLimit::Fail(budget.bytes_for(spec, handler.1)),
+                true => ReplyLimit::Fail(budget.bytes_for(spec, handler.1, false)),
                 false => ReplyLimit::Abandon(self.runner.cached.read_bytes_max.saturating_sub(mark - start)),
             };
             let command = DataCommand { spec, handler, args, key_hash: None };

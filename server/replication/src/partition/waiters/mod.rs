@@ -8,7 +8,7 @@
 //! ```
 //! The queues are part of the partition's state, so an attempt and entering the queue are one atomic step. They are
 //! served when the lock is released (by [`Partition::lock`]'s guard): after a command, a transaction or an entry, never
-//! in the middle of one.
+//! in the middle of one. They are also served between the requests of [`pipelines`].
 //!
 //! A leader has one round of attempts in flight at a time, as one sub-batch in order of arrival; keys that are touched
 //! meanwhile trigger the next round. So no command overtakes another, and a command keeps its place if another client
@@ -18,6 +18,7 @@
 //! An element popped for a client whose node has died is lost. So before a round, the unblock task probes the origin
 //! nodes of its commands, and skips the commands of a node until that node answers.
 
+pub mod pipelines;
 mod queue;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -26,6 +27,7 @@ mod unblock_task;
 
 pub(crate) use queue::Waiters;
 
+use super::reply_guard::{Output, ReplyGuard};
 use super::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome, lock_queue};
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -251,7 +253,11 @@ impl BlockedCommand {
             may_restart_offloaded: false,
         };
         let command = DataCommand { spec: command.spec, handler, args: command.args, key_hash: None };
+        let mut guard = if self.writes { ReplyGuard::of(state, &self.batch) } else { ReplyGuard::default() };
+        guard.before(0, state, Output { out: &mut out, start: 0, ends: &mut [], effects: None });
         let execution = state.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut out);
+        let ends = &mut [out.len() as u32];
+        guard.after(self.batch.len(), state, Output { out: &mut out, start: 0, ends, effects: None });
         state.count(execution.outcome);
         out.take()
     }

@@ -1,5 +1,6 @@
 //! The queues of blocked commands: one for each key, in order of arrival.
 
+use super::pipelines::Pipelines;
 use super::{Awaited, BlockedCommand, NodeProbe};
 use crate::partition::{Refusal, Replies, SubBatchOutcome};
 use larder_base::env::Env;
@@ -77,12 +78,13 @@ pub struct Waiters {
     offered_until_ns: u64,
     /// Wakes the unblock task, where there is one.
     unblock_task: Option<Arc<Notify>>,
-    pub(crate) env: Env,
+    pub(super) pipelines: Box<Pipelines>,
+    pub(crate) env: Box<Env>,
 }
 
 impl Waiters {
     pub fn within(env: Env) -> Self {
-        Self { env, ..Self::default() }
+        Self { env: Box::new(env), ..Self::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -96,6 +98,17 @@ impl Waiters {
     /// Approximate bytes that they take.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The id that the next command will get.
+    pub fn next_id(&self) -> u64 {
+        self.next_id
+    }
+
+    /// Whether a command with a lower id than `horizon` waits for a key.
+    pub fn has_older(&self, key: &Awaited, horizon: u64) -> bool {
+        let is_older = |(_, line): &(_, BTreeSet<u64>)| line.first().is_some_and(|id| *id < horizon);
+        self.queues.get(key).is_some_and(|queue| queue.iter().any(is_older))
     }
 
     /// The keys that are waited for.

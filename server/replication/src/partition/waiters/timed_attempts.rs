@@ -18,7 +18,7 @@ pub(super) async fn attend(partition: &Arc<Partition>, id: u64) -> Infallible {
     loop {
         let (pause, env) = {
             let mut state = partition.locked().await;
-            (ripen(&mut state, id), state.waiters.env)
+            (ripen(&mut state, id), *state.waiters.env)
         };
         match pause {
             Some(pause) => (env.sleep)(pause.min(POLL_PERIOD_MAX)).await,

@@ -3,6 +3,7 @@
 use super::NodeProbe;
 use super::queue::Waiters;
 use crate::partition::Refusal;
+use crate::partition::reply_guard::ReplyGuard;
 use crate::partition::{ANY_TERM, Partition, PartitionState, Replies, Role, SubBatch, SubBatchOutcome};
 use bytes::BytesMut;
 use futures::FutureExt;
@@ -39,7 +40,7 @@ const SILENCE_PAUSE: Duration = Duration::from_millis(50);
 /// lock is held.
 pub(crate) fn attend(partition: &Arc<Partition>, waiters: &mut Waiters) {
     if let Some(wake) = waiters.register_unblock_task() {
-        let env = waiters.env;
+        let env = *waiters.env;
         (env.spawn)(Box::pin(run(Arc::clone(partition), wake, env)));
     }
     waiters.wake();
@@ -63,6 +64,8 @@ enum Step {
 
 async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
     let (mut renewal, mut is_renewal_due) = ((env.sleep)(RENEWAL_PERIOD), false);
+    // The sub-batches that have waited since before the current round was chosen.
+    let mut held = Vec::new();
     loop {
         if std::mem::take(&mut is_renewal_due) || (&mut renewal).now_or_never().is_some() {
             renew_request_ids(&partition).await;
@@ -70,8 +73,12 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
         }
         let (step, has_open_turns) = {
             let mut state = partition.locked().await;
+            held.append(&mut state.waiters.pipelines.held);
             (next_step(&mut state, &partition), state.waiters.has_open_turns())
         };
+        if !matches!(step, Step::Round { .. }) {
+            held.drain(..).for_each(|sub_batch| partition.propose(sub_batch));
+        }
         match step {
             Step::Exit => return,
             Step::Wait if has_open_turns => _ = env.timeout(super::queue::TURN, wake.notified()).await,
@@ -92,6 +99,7 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
                     let state = &mut *guard;
                     state.waiters.end_round(&ids, outcome, &mut state.keyspace);
                 }
+                held.drain(..).for_each(|sub_batch| partition.propose(sub_batch));
                 if refused {
                     (env.sleep)(REFUSED_PAUSE).await;
                 }
@@ -179,7 +187,7 @@ fn next_step(state: &mut PartitionState, partition: &Partition) -> Step {
     if state.role != Role::Leader || !state.waiters.is_between_rounds() {
         return Step::Wait;
     }
-    let clocks = state.waiters.env;
+    let clocks = *state.waiters.env;
     let now = clocks.unix_ms().max(state.clock);
     let chosen = choose_attempts(state, now);
     let has_lease = partition.lease_holds((clocks.boot_ns)());
@@ -222,10 +230,10 @@ fn next_step(state: &mut PartitionState, partition: &Partition) -> Step {
     state.waiters.begin_round(&ids);
     let (done, outcome) = oneshot::channel();
     let sub_batch = SubBatch {
+        scripts: ReplyGuard::of(state, &bytes).is_needed(),
         encoded: bytes.freeze(),
         count: ids.len() as u32,
         grows,
-        scripts: false,
         watch: None,
         client: ClientId::NONE,
         // With this term, an origin node that has lost the response can decide whether its client may still be

@@ -5,10 +5,11 @@
 //! responder is dropped or it is withdrawn.
 
 use super::decisions::{Flow, MemoryAction, Pause, SpeculationEnd, SpeculativeProposal};
+use crate::partition::cutoff::Cutoff;
 use crate::partition::entry::{LeaderId, LogId, Mutations};
 use crate::partition::memory::address_space::lower_limit;
 use crate::partition::memory::wait::MemoryWait;
-use crate::partition::speculation::SpeculationOutcome;
+use crate::partition::speculation::{Speculation, SpeculationOutcome};
 use crate::partition::{Partition, Refusal, SubBatch, SubBatchOutcome, event_stream, sub_batch};
 use crate::raft::entry_builder::{EntryBuilder, Queue};
 use crate::raft::group::GroupHost;
@@ -19,6 +20,9 @@ use crate::raft::types::SubBatchResponder;
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
+use larder_engine::node::node_of;
+use larder_engine::scripting::busy::is_busy_on;
+use larder_engine::scripts::Scripts;
 use larder_keyspace::collections::limits::Limits;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,7 +59,9 @@ pub(super) struct Proposal {
     /// Whether its commands run before it is appended, so that it carries their effects instead.
     pub is_speculative: bool,
     /// Whether its scripts run although memory is full.
-    pub is_memory_full: bool,
+    is_memory_full: bool,
+    /// Where its scripts are registered while they run.
+    scripts: Option<Arc<Scripts>>,
     reserved_bytes: usize,
     begun_ns: u64,
 }
@@ -67,10 +73,11 @@ impl Proposal {
     }
 
     /// The commands to execute speculatively. WATCH was checked already, and nothing can come in between.
-    pub fn speculative_commands(&mut self) -> Arc<Mutations> {
+    pub fn speculation(&mut self) -> Speculation {
         self.mutations.expects = None;
         self.mutations.batches = self.builder.sub_batches.iter().map(|sub_batch| sub_batch.encoded.clone()).collect();
-        Arc::new(self.mutations.clone())
+        let mutations = Arc::new(self.mutations.clone());
+        Speculation { mutations, is_full: self.is_memory_full, cutoff: Arc::default() }
     }
 }
 
@@ -221,14 +228,15 @@ impl Admission {
         self.admitted += 1;
         let (seed, begun_ns) = (self.seed ^ self.admitted, self.now_ns());
         self.inbox.window.begin();
-        let (applied_clock, mut limits, level, stores_events) = {
+        let (applied_clock, mut limits, level, stores_events, scripts) = {
             let mut state = self.partition.locked().await;
             if state.observers.events || builder.sub_batches.iter().any(|it| it.reply_bytes_max.is_some()) {
                 let senders = builder.sub_batches.iter().map(SubBatch::sender).collect();
                 state.senders.truncate(ENTRIES_MAX as usize - 1);
                 state.senders.push_front((seed, senders));
             }
-            (state.clock, *state.keyspace.limits(), state.level, event_stream::stores_events(&state))
+            let scripts = state.scripts.as_ref().filter(|_| has_scripts).cloned();
+            (state.clock, *state.keyspace.limits(), state.level, event_stream::stores_events(&state), scripts)
         };
         // Keyspace notifications are stored in the same entry, so the commands have to run before it is proposed.
         let is_speculative = has_scripts || stores_events && !builder.is_order();
@@ -241,8 +249,20 @@ impl Admission {
             applied_clock,
             is_speculative,
             is_memory_full: reservation.is_overdrawn,
+            scripts,
             reserved_bytes: reservation.bytes,
             begun_ns,
+        }
+    }
+
+    /// If a script of the proposal is busy, answers BUSY to the clients that wait behind it, in its entry or for a
+    /// later one.
+    pub fn refuse_if_busy(&mut self, proposal: &mut Proposal, cutoff: &Cutoff) {
+        let running = proposal.scripts.as_deref().and_then(node_of).zip(self.partition.worker());
+        if running.is_some_and(|(node, thread)| is_busy_on(&*node, thread)) {
+            self.queue.put_back(proposal.builder.split_off(cutoff.close()));
+            self.queue.refuse_as_busy(&self.inbox);
+            self.retry(Pause::Poll);
         }
     }
 

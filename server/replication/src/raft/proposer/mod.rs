@@ -28,8 +28,10 @@ use crate::persistence_hooks::write_gate;
 use admission::{Admission, Proposal};
 use decisions::{Flow, FollowUp, Pause, SpeculativeProposal, next_tick};
 use larder_base::clock::{Tick, UnixMs, ticks_in};
+use larder_engine::exec::encoded_batch::BatchError;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant, Raft};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +46,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(2);
 const LINGER: Duration = Duration::from_millis(1);
 /// Twice the interval at which a checkpoint polls a busy replica.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
+/// How often the running time of a script is checked.
+const BUSY_CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 /// Proposes what arrives in `inbox` for the group `raft`.
 pub(super) struct Proposer<RT: AsyncRuntime> {
@@ -176,9 +180,8 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         if proposal.is_speculative {
             handover_guard = self.inbox.handover.prevent(leader.term).await;
             let may_lead = handover_guard.is_some();
-            let (commands, is_full) = (proposal.speculative_commands(), proposal.is_memory_full);
             let outcome = match may_lead && self.raft.is_leader() {
-                true => self.partition.execute_speculatively(leader, commands, is_full, self.host.env.boot_ns).await,
+                true => self.speculate(&mut state.admission, &mut proposal, leader).await,
                 false => Ok(SpeculationOutcome::NotYet),
             };
             let leads = may_lead && self.raft.is_leader();
@@ -192,6 +195,25 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         let rest = self.host.throttle.writers_rest(self.partition.id(), bytes);
         if !rest.is_zero() {
             RT::sleep(rest).await;
+        }
+    }
+
+    /// Executes an entry speculatively. While one of its scripts is busy, the commands behind it are refused.
+    async fn speculate(
+        &self,
+        admission: &mut Admission,
+        proposal: &mut Proposal,
+        leader: LeaderId,
+    ) -> Result<SpeculationOutcome, BatchError> {
+        let speculation = proposal.speculation();
+        let cutoff = Arc::clone(&speculation.cutoff);
+        let mut execution = pin!(self.partition.execute_speculatively(leader, speculation, self.host.env.boot_ns));
+        loop {
+            tokio::select! {
+                biased;
+                outcome = &mut execution => return outcome,
+                () = async { RT::sleep(BUSY_CHECK_PERIOD).await } => admission.refuse_if_busy(proposal, &cutoff),
+            }
         }
     }
 
