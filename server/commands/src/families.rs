@@ -39,8 +39,6 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
 /// The internal commands, indexed by `id - FIRST_INTERNAL_ID`.
 pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT,
-    &evict::EVICT_VOLATILE,
-    &evict::EVICT_CACHED,
     &expire::REMOVE_EXPIRED,
     &migrated::MIGRATED,
     &settle::SETTLE,
@@ -91,6 +89,8 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &larder_engine::internal::blocked::DEFERRED,
     &larder_engine::internal::blocked::AWAITED,
     &larder_engine::internal::key_journal::KEY_JOURNAL,
+    &evict::EVICT_VOLATILE,
+    &evict::EVICT_CACHED,
 ];
 
 #[cfg(test)]

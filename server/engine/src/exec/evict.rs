@@ -17,7 +17,7 @@ pub static EVICT: CommandSpec = BASE;
 /// The same under a `volatile` policy.
 pub static EVICT_VOLATILE: CommandSpec = CommandSpec {
     name: "evict-volatile",
-    id: 0xFF60,
+    id: 0xFF33,
     level: FeatureLevel::SPARED_KEYS,
     handler: Handler::Write(|context, args, reply| apply(context, args, reply, has_no_ttl)),
     ..BASE
@@ -26,7 +26,7 @@ pub static EVICT_VOLATILE: CommandSpec = CommandSpec {
 /// The same under `cache-lru`.
 pub static EVICT_CACHED: CommandSpec = CommandSpec {
     name: "evict-cached",
-    id: 0xFF61,
+    id: 0xFF34,
     level: FeatureLevel::SPARED_KEYS,
     handler: Handler::Write(|context, args, reply| apply(context, args, reply, is_spared_collection)),
     ..BASE
