@@ -35,7 +35,7 @@ pub struct PeerStats {
     pub arriving: BTreeMap<u16, u64>,
     /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.
     pub speed: u64,
-    /// When each partition in the node's checkpoint was saved. Version 0.3 does not report it.
+    /// When each partition in the node's checkpoint was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_ms: Option<BTreeMap<u16, u64>>,
     #[serde(default)]

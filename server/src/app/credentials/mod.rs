@@ -11,7 +11,6 @@ use super::node::Node;
 use files::Files;
 use findings::Finding;
 use futures::FutureExt;
-use larder_base::feature_level::FeatureLevel;
 use larder_commands::server::acl::{self, change, user_lines};
 use larder_config::{Settings, setting};
 use larder_engine::node::metadata_update::agree;
@@ -180,10 +179,7 @@ impl Watcher {
     }
 
     async fn record(&self, plan: Option<Plan>) -> Result<(), UpdateError> {
-        let Some(Plan { users, update }) = plan else { return Ok(()) };
-        if self.node.level() < FeatureLevel::FILE_CREDENTIALS {
-            return self.node.set_users(users).await;
-        }
+        let Some(Plan { update, .. }) = plan else { return Ok(()) };
         let cluster = Arc::clone(&self.node.cluster);
         self.node.on_core(async move { cluster.declare_files(update).await }).await
     }
