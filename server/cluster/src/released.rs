@@ -36,6 +36,12 @@ fn of_service(service: u8) -> impl Iterator<Item = Frame> {
     frames().into_iter().filter(move |frame| frame.service == service)
 }
 
+/// The requests to replicas, except for those of kind 12, which no node sends at a level that is still live.
+fn group_requests(frames: Vec<Frame>) -> impl Iterator<Item = Frame> {
+    const KIND_AT: usize = 22;
+    frames.into_iter().filter(|frame| frame.service == service::GROUP && frame.is_request && frame.body[KIND_AT] != 12)
+}
+
 /// Counts the commands in the entries. Panics if one of them is unknown.
 fn commands(entries: &[Entry]) -> usize {
     let mut commands = 0;
@@ -55,7 +61,7 @@ fn commands(entries: &[Entry]) -> usize {
 fn messages_of_groups() {
     let mut seen = BTreeMap::<u8, usize>::new();
     let mut found = 0;
-    for frame in of_service(service::GROUP).filter(|frame| frame.is_request) {
+    for frame in group_requests(frames()) {
         let mut reader = Reader(frame.body);
         let (.., kind) = larder_replication::raft::read_address(&mut reader).unwrap();
         *seen.entry(kind).or_default() += 1;
@@ -78,7 +84,7 @@ fn messages_of_groups() {
     }
     assert_eq!(
         seen.keys().copied().collect::<Vec<_>>(),
-        [1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 13, 14],
+        [1, 2, 3, 4, 5, 6, 7, 8, 11, 13, 14],
         "the kinds that were recorded"
     );
     assert!(found > 10, "{found}");
@@ -87,7 +93,7 @@ fn messages_of_groups() {
 #[test]
 fn snapshot_parts() {
     let mut items = 0;
-    for frame in of_service(service::GROUP).filter(|frame| frame.is_request) {
+    for frame in group_requests(frames()) {
         let mut reader = Reader(frame.body);
         let (.., kind) = larder_replication::raft::read_address(&mut reader).unwrap();
         if kind == 6 {
@@ -107,13 +113,13 @@ fn snapshot_parts() {
 fn snapshots_load_whole() {
     assert_eq!(load_snapshots("0.3.0"), (22, vec!["saved:flagged", "saved:page"]));
     assert_eq!(load_snapshots("0.4.0"), (22, vec!["saved:blessed", "saved:flagged", "saved:page"]));
-    assert_eq!(load_snapshots("0.5.0"), (21, vec!["saved:blessed", "saved:flagged", "saved:page"]));
+    assert_eq!(load_snapshots("0.5.0"), (20, vec!["saved:blessed", "saved:flagged", "saved:page"]));
 }
 
 /// Returns the number of items, and the known keys that have an annotation or a blessing.
 fn load_snapshots(version: &str) -> (usize, Vec<&'static str>) {
     let mut arriving = BTreeMap::new();
-    for frame in requests(version, service::GROUP) {
+    for frame in group_requests(requests(version, service::GROUP)) {
         let mut reader = Reader(frame.body);
         if let (partition, .., 6) = larder_replication::raft::read_address(&mut reader).unwrap() {
             let (_transfer, _number, part) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());

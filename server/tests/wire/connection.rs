@@ -151,9 +151,9 @@ fn by_default_the_client_port_shows_no_slots_and_names_the_remedies() {
         );
     }
     assert_eq!(plain.say("CLUSTER KEYSLOT a"), aware.say("CLUSTER KEYSLOT a"));
-    assert_eq!(plain.say("READONLY"), "+OK");
+    assert_eq!(plain.say("READONLY"), "OK");
     assert!(!plain.say("SENTINEL HELP").starts_with('-'));
-    assert_eq!(plain.say("CONFIG SET cluster-discovery yes"), "+OK");
+    assert_eq!(plain.say("CONFIG SET cluster-discovery yes"), "OK");
     assert_eq!(plain.say("CLUSTER SLOTS"), aware.say("CLUSTER SLOTS"));
 }
 
