@@ -68,7 +68,7 @@ spec:
             {{- end }}
             {{- if .Values.auth.enabled }}
             # Tells the start script that the Secret has a password. The node reads that from its file.
-            - {name: REQUIREPASS, value: ""}
+            - {name: REQUIREPASS, value: from-file}
             {{- end }}
             # For `larder drain`, `larder status` and the other commands in this container.
             {{- include "larder.login" . | nindent 12 }}
