@@ -152,6 +152,8 @@ fn replicas_report_their_role_where_a_sentinel_port_is_open() {
 
     let mut clients = others(master).map(|node| (node, Client::connect(cluster[node].address(), LIMIT).unwrap()));
     clients.iter_mut().for_each(|(_, client)| assert!(client.say("ROLE").starts_with("slave")));
+    let mut indifferent = others(master).map(|node| cluster[node].connect().unwrap());
+    indifferent.iter_mut().for_each(|client| assert!(client.say("HELLO 2").contains("role replica")));
     cluster[master].kill();
     let promoted = agreed(&cluster, &others(master), LIMIT);
     for (node, client) in &mut clients {
@@ -160,6 +162,7 @@ fn replicas_report_their_role_where_a_sentinel_port_is_open() {
             false => assert_eq!(client.say("ROLE"), format!("slave {} connected 0", at(&cluster, promoted))),
         }
     }
+    indifferent.iter_mut().for_each(|client| assert_eq!(client.say("PING"), "PONG", "it has not asked for the role"));
 }
 
 #[test]

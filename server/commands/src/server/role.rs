@@ -31,6 +31,12 @@ pub(crate) fn shown_master(context: &ConnectionContext<'_>) -> Option<HostPort> 
     topology.address_of(topology.shards.master_above(port.endpoint(topology.me))?).cloned()
 }
 
+/// [`shown_master`], for a client that asks for the role, and so has to reconnect when that changes.
+pub(crate) fn read_master(context: &ConnectionContext<'_>) -> Option<HostPort> {
+    context.session.client.has_read_role.store(true, std::sync::atomic::Ordering::Relaxed);
+    shown_master(context)
+}
+
 /// Raft replicates partitions, not nodes. So a master has no replication offset, and lists no replicas.
 fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     if context.session.port == PortKind::Sentinel {
@@ -39,7 +45,7 @@ fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
     }
     let followed =
         context.node.followed().map(|source| (source.host, source.port, source.state.word(), source.repeated));
-    let named = || shown_master(context).map(|master| (master.host, master.port, "connected", 0));
+    let named = || read_master(context).map(|master| (master.host, master.port, "connected", 0));
     if let Some((host, port, state, offset)) = followed.or_else(named) {
         reply.array_header(5);
         reply.bulk(b"slave");

@@ -36,7 +36,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         Shared,
         "MASTER|SLAVE",
         "Role in ROLE and INFO of the nodes that SENTINEL lists as replicas. slave: for clients that go by these \
-         roles, such as StackExchange.Redis; a node whose role changes then closes its connections [default: slave \
-         with a sentinel-port, else master]",
+         roles, such as StackExchange.Redis; a node whose role changes then closes the connections that have read \
+         it [default: slave with a sentinel-port, else master]",
     ),
 ];

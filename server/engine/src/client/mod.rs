@@ -61,6 +61,8 @@ pub struct Client {
     pub no_evict: AtomicBool,
     /// The notification that the client has requested before a shutdown.
     pub handoff_mode: AtomicHandoffMode,
+    /// Whether it has asked for the role of this node, with ROLE or INFO.
+    pub has_read_role: AtomicBool,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: AtomicBool,
     /// Whether it has sent READONLY.
@@ -182,6 +184,7 @@ impl Client {
             database: AtomicU16::new(0),
             no_evict: AtomicBool::new(false),
             handoff_mode: AtomicHandoffMode::default(),
+            has_read_role: AtomicBool::new(false),
             no_touch: AtomicBool::new(false),
             readonly: AtomicBool::new(false),
             port: AtomicU8::new(PortKind::Client as u8),

@@ -33,12 +33,14 @@ pub(super) async fn hand_off(node: &Node) {
     sleep(LEAVING_TIME - since_switch).await;
     // Clients that ignore events ask again only when they reconnect. They begin with the Sentinel that they asked last,
     // and redis-py spends seconds on one that is gone. So they are sent away while this one still answers.
-    close_waiting_clients(node);
+    close_waiting_clients(node, |_| true);
     sleep(LEAVING_TIME).await;
 }
 
-fn close_waiting_clients(node: &Node) {
-    node.clients.list().iter().filter(|client| waits_for_close(client)).for_each(|client| client.close_when_idle());
+fn close_waiting_clients(node: &Node, is_affected: fn(&Client) -> bool) {
+    for client in node.clients.list().iter().filter(|client| waits_for_close(client) && is_affected(client)) {
+        client.close_when_idle();
+    }
 }
 
 /// Whether a client may be one that learns of a new master only when its connection closes.

@@ -259,8 +259,8 @@ impl Monitor {
         events::deliver(&self.node.clients, &events, in_use);
     }
 
-    /// Closes the connections when the role in INFO changes, as a Sentinel does: clients read it when they connect. A
-    /// former master first gives them time to follow the events.
+    /// When the role in INFO changes, closes the connections that have read it: clients do that only when they connect.
+    /// A former master first gives them time to follow the events.
     fn follow_role(&mut self, view: &View, now_ms: u64) {
         let is_replica = self.node.clients.sentinel.is_replica();
         let is_early = is_replica && self.was_named && now_ms < view.switched_boot_ms + LEAVING_TIME.as_millis() as u64;
@@ -268,7 +268,7 @@ impl Monitor {
             && std::mem::replace(&mut self.is_replica, is_replica) != is_replica
             && reports_roles(&self.node.settings)
         {
-            close_waiting_clients(&self.node);
+            close_waiting_clients(&self.node, |client| client.has_read_role.load(std::sync::atomic::Ordering::Relaxed));
             reconfiguring::announce(&self.node, |client| !client.uses_cluster_port() && !client.uses_sentinel_port());
         }
     }

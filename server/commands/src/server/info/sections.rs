@@ -295,7 +295,7 @@ fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
 fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     match context.node.followed() {
-        None => match crate::server::role::shown_master(context) {
+        None => match crate::server::role::read_master(context) {
             None => field(out, "role", "master"),
             Some(master) => {
                 field(out, "role", "slave");
