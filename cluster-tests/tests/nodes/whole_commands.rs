@@ -195,30 +195,47 @@ fn keys_are_counted_once_beside_renames() {
     }
 }
 
+/// Sends a command, and waits until its node has read it.
+fn begin(cluster: &Cluster, node: usize, command: &[&[u8]]) -> Client {
+    let (mut client, mut observer) = (connect(cluster, node), connect(cluster, node));
+    let id = client.words("CLIENT ID").unwrap().integer();
+    client.queue(command);
+    client.flush().unwrap();
+    wait_until("the command has arrived", LIMIT, || {
+        let line = observer.words(&format!("CLIENT LIST ID {id}")).unwrap().text();
+        if line.contains("cmd=client|id") { Err(line) } else { Ok(()) }
+    });
+    client
+}
+
 #[test]
 fn writes_that_wait_for_the_log_behind_an_endless_script_get_busy() {
-    let cluster = Cluster::start(3, &["--busy-reply-threshold", "300", "--keys", "together"]);
+    let cluster = Cluster::start(3, &["--keys", "together"]);
     let leader = cluster.foremost_leader();
+    let mut operator = connect(&cluster, leader);
+    let kill = |operator: &mut Client, script: &mut Client| {
+        wait_until("the script is killed", LIMIT, || match operator.words("SCRIPT KILL").unwrap() {
+            Value::Simple(_) => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        });
+        assert_error(&script.read().unwrap(), "Script killed");
+    };
     let mut counted = 0;
-    // Some of the writes arrive with the script, and share its log entry or wait for the next.
-    for _ in 0..5 {
-        let (mut script, mut writers) = (connect(&cluster, leader), [leader; 8].map(|node| connect(&cluster, node)));
-        send(&mut connect(&cluster, leader), &["SET ahead 1"]);
-        script.queue(&[b"EVAL", b"while true do end", b"1", b"k"]);
-        script.flush().unwrap();
-        writers.iter_mut().for_each(|writer| send(writer, &["INCR count"]));
+    for _ in 0..3 {
+        // The commands wait for the first script without a limit, and then reach the proposer together.
+        operator.words("CONFIG SET busy-reply-threshold 0").unwrap();
+        let [mut first, mut second] =
+            [(); 2].map(|()| begin(&cluster, leader, &[b"EVAL", b"while true do end", b"1", b"k"]));
+        let mut writers = [(); 8].map(|()| begin(&cluster, leader, &[b"INCR", b"count"]));
+        kill(&mut operator, &mut first);
+        operator.words("CONFIG SET busy-reply-threshold 300").unwrap();
         for writer in &mut writers {
             match writer.read().unwrap() {
                 Value::Integer(_) => counted += 1,
                 reply => assert_error(&reply, "BUSY"),
             }
         }
-        let mut operator = connect(&cluster, leader);
-        wait_until("the script is killed", LIMIT, || match operator.words("SCRIPT KILL").unwrap() {
-            Value::Simple(_) => Ok(()),
-            reply => Err(format!("{reply:?}")),
-        });
-        assert_error(&script.read().unwrap(), "Script killed");
+        kill(&mut operator, &mut second);
         assert_eq!(operator.words("INCRBY count 0").unwrap().integer(), counted, "a refused write has taken effect");
     }
 }
