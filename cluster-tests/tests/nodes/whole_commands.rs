@@ -195,6 +195,28 @@ fn keys_are_counted_once_beside_renames() {
     }
 }
 
+#[test]
+fn keys_are_counted_beside_swaps_that_end_every_key_history() {
+    let cluster = Cluster::start(3, &["--keys", "spread"]);
+    cluster.wait_balanced();
+    let (mut client, mut swapper) = (connect(&cluster, 0), connect(&cluster, 1));
+    client.words(&(0..40).fold("MSET".to_owned(), |line, key| format!("{line} {key} 1"))).unwrap();
+    let mut master = cluster[0].connect_to_cluster_port().unwrap();
+    let own = master.words("DBSIZE").unwrap().integer();
+    let is_over = AtomicBool::new(false);
+    let sizes: Vec<_> = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Relaxed) {
+                pipeline(&mut swapper, &["SWAPDB 1 2"; 8]);
+            }
+        });
+        let sizes = (0..20).map(|_| [client.words("DBSIZE"), master.words("DBSIZE")]).collect();
+        is_over.store(true, Relaxed);
+        sizes
+    });
+    sizes.into_iter().for_each(|sizes| assert_eq!(sizes.map(|size| size.unwrap().integer()), [40, own]));
+}
+
 /// Sends a command, and waits until its node has read it.
 fn begin(cluster: &Cluster, node: usize, command: &[&[u8]]) -> Client {
     let (mut client, mut observer) = (connect(cluster, node), connect(cluster, node));
@@ -235,6 +257,7 @@ fn writes_that_wait_for_the_log_behind_an_endless_script_get_busy() {
                 reply => assert_error(&reply, "BUSY"),
             }
         }
+        assert_error(&writers[0].words("BLPOP jobs 0").unwrap(), "BUSY");
         kill(&mut operator, &mut second);
         assert_eq!(operator.words("INCRBY count 0").unwrap().integer(), counted, "a refused write has taken effect");
     }

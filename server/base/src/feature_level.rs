@@ -146,8 +146,8 @@ impl FeatureLevel {
     pub const UNDONE_REQUESTS: Self = Self(6);
     /// A leader defers the commands of a pipeline that would take an element away from a blocked client.
     pub const DEFERRED_COMMANDS: Self = Self(6);
-    /// Partitions keep key journals, by which KEYS and DBSIZE see no part of a command.
-    pub const KEY_JOURNALS: Self = Self(6);
+    /// Partitions keep key histories, by which KEYS and DBSIZE see no part of a command.
+    pub const KEY_HISTORIES: Self = Self(6);
     /// Searches remove the escapes from the words and tags in PARAMS.
     pub const ESCAPED_PARAMETERS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.

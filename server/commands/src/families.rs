@@ -88,7 +88,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &cluster::larder::changes::READ_SLICE,
     &larder_engine::internal::blocked::DEFERRED,
     &larder_engine::internal::blocked::AWAITED,
-    &larder_engine::internal::key_journal::KEY_JOURNAL,
+    &larder_engine::internal::key_history::KEY_HISTORY,
     &evict::EVICT_VOLATILE,
     &evict::EVICT_CACHED,
 ];

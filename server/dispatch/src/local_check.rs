@@ -6,7 +6,7 @@ use larder_engine::CommandSpec;
 use larder_engine::exec::cost::{self, Cost};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::DataCommand;
-use larder_engine::exec::long_replies;
+use larder_engine::long_replies;
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::Args;

@@ -69,6 +69,8 @@ pub enum Rejection {
     ExecAbort,
     /// EXEC, which a gate refused.
     ExecRefused(Box<Rejection>),
+    /// A partition no longer has the key history of a KEYS or DBSIZE, which has to start again.
+    HistoryLost,
     /// A script has exceeded `busy-reply-threshold`.
     Busy,
     /// This node is still loading its checkpoint or replaying its write-ahead log.
@@ -149,6 +151,7 @@ impl Rejection {
             Self::DiscardWithoutMulti => "ERR DISCARD without MULTI",
             Self::WatchInMulti => "ERR WATCH inside MULTI is not allowed",
             Self::ExecAbort => "EXECABORT Transaction discarded because of previous errors.",
+            Self::HistoryLost => "TRYAGAIN the keys have changed too much while they were read",
             Self::TransactionTooLong => "ERR the transaction is too long",
             Self::Locked => "TRYAGAIN the keys are locked by a transaction that has not ended",
             Self::TooLarge => {

@@ -273,7 +273,7 @@ impl Region {
             log.add_prefix(other, b"");
         }
         self.value_cursors = Default::default();
-        self.key_journals.clear();
+        self.key_histories.clear();
         let selected = self.database;
         for database in [other, one] {
             self.select(database);

@@ -317,7 +317,7 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.before_insert((self.database, hash, key));
         }
-        self.journal_added(key);
+        self.note_added(key);
         match stored {
             StoredCollection::Compact(bytes) => self.items.insert(hash, key, Content::Compact(&bytes), deadline, tick),
             StoredCollection::Large(large) => self.items.insert(hash, key, Content::Large(large), deadline, tick),

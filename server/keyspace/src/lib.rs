@@ -232,7 +232,7 @@ pub mod derived;
 mod edits;
 mod eviction;
 mod extent;
-pub mod key_journal;
+pub mod key_history;
 pub mod key_map;
 mod lookup;
 mod memory;

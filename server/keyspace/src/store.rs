@@ -6,7 +6,7 @@ use crate::changes::{self, ChangeKind};
 use crate::collections::limits::Limits;
 use crate::databases::Others;
 use crate::eviction::recency::AccessTracking;
-use crate::key_journal::KeyJournals;
+use crate::key_history::KeyHistories;
 use crate::lookup::LiveItem;
 use crate::miss_ratio::Lookups;
 use crate::snapshot::reader::{Change, DatabaseSnapshotReader};
@@ -60,7 +60,7 @@ pub struct Region {
     pub(super) change_times: Option<Box<ChangeTimes>>,
     /// Set while a mirror reads it.
     pub(super) change_log: Option<Box<ChangeLog>>,
-    pub(super) key_journals: KeyJournals,
+    pub(super) key_histories: KeyHistories,
     pub(super) value_cursors: ValueCursors,
     pub(super) lookups: Lookups,
     pub(super) leases: Box<Leases>,
@@ -87,7 +87,7 @@ impl Region {
             is_dry_run: false,
             change_times: None,
             change_log: None,
-            key_journals: KeyJournals::default(),
+            key_histories: KeyHistories::default(),
             value_cursors: ValueCursors::default(),
             lookups: Lookups::default(),
             leases: Box::default(),
@@ -222,7 +222,7 @@ impl Region {
             if let Some(log) = &mut self.undo {
                 log.before_insert((self.database, hash, key));
             }
-            self.journal_added(key);
+            self.note_added(key);
             self.items.insert_annotated(
                 hash,
                 key,
@@ -365,7 +365,7 @@ impl Region {
         self.change_times.iter_mut().for_each(|times| times.note_all());
         self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, b""));
         self.value_cursors = ValueCursors::default();
-        self.key_journals.clear();
+        self.key_histories.clear();
         self.void_leases();
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);

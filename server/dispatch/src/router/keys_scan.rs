@@ -1,7 +1,7 @@
 //! KEYS on a large partition: scans it in slices, so that other commands do not wait for long.
 //!
-//! As with SCAN, keys that exist from beginning to end are found, here exactly once. For those that come or go meanwhile,
-//! the client's node consults the [key journal](larder_keyspace::key_journal).
+//! As with SCAN, keys that exist from beginning to end are found, here exactly once. For those that come or go
+//! meanwhile, the client's node consults the [key history](larder_keyspace::key_history).
 
 use crate::clock::ClockReading;
 use larder_commands::generic::keys::KeyFilter;

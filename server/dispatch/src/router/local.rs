@@ -183,7 +183,7 @@ impl Router {
     /// Hands a batch to the partition's proposer.
     #[inline]
     fn submit(
-        partition: &Partition,
+        partition: &Arc<Partition>,
         mut guard: PartitionGuard<'_>,
         batch: &EncodedBatch,
         watched: Option<&WatchedKeys>,
@@ -198,7 +198,8 @@ impl Router {
         let (client, term_max, grows) = (batch.client, batch.term_max, batch.denyoom);
         let (encoded, count, reply_bytes_max) = (batch.bytes.clone(), batch.count, batch.limit_of_reads());
         let sub_batch = SubBatch { encoded, count, grows, scripts, watch, client, reply_bytes_max, term_max, done };
-        let sub_batch = if batch.writes { pipelines::give_way(&mut guard, sub_batch) } else { Some(sub_batch) };
+        let sub_batch =
+            if batch.writes { pipelines::give_way(partition, &mut guard, sub_batch) } else { Some(sub_batch) };
         drop(guard);
         sub_batch.into_iter().for_each(|sub_batch| propose(partition, sub_batch));
         Submission::Later(outcome)
@@ -336,19 +337,21 @@ impl Router {
 
     /// [`Partition::turn`], but fails once a script has exceeded `busy-reply-threshold`.
     pub async fn turn<'a>(&self, partition: &'a Partition) -> Result<Option<SemaphorePermit<'a>>, ScriptBusy> {
-        let mut turn = Box::pin(partition.turn());
-        loop {
-            let next_check = (self.env.sleep)(CHECK_PERIOD);
-            match futures::future::select(&mut turn, next_check).await {
-                futures::future::Either::Left((permit, _)) => return Ok(permit),
-                futures::future::Either::Right(_) if self.is_busy(partition) => return Err(ScriptBusy),
-                futures::future::Either::Right(_) => {}
-            }
+        tokio::select! {
+            biased;
+            permit = partition.turn() => Ok(permit),
+            () = self.until_busy(partition) => Err(ScriptBusy),
         }
     }
 
-    fn is_busy(&self, partition: &Partition) -> bool {
-        partition.worker().is_some_and(|thread| is_busy_on(&*self.node, thread))
+    /// Resolves once a script on a partition has exceeded `busy-reply-threshold`.
+    pub(crate) async fn until_busy(&self, partition: &Partition) {
+        loop {
+            (self.env.sleep)(CHECK_PERIOD).await;
+            if partition.worker().is_some_and(|thread| is_busy_on(&*self.node, thread)) {
+                return;
+            }
+        }
     }
 }
 

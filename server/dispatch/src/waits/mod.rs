@@ -128,6 +128,15 @@ impl Waits {
         (now.wall(), now.boot_ns)
     }
 
+    /// Makes the first attempt at the local replica, unless a busy script holds that.
+    async fn begin_wait(&self, partition: &Arc<Partition>, wanted: &mut BlockedCommand) -> WaitStart {
+        tokio::select! {
+            biased;
+            begun = partition.wait_in_turn(wanted, || self.instant()) => begun,
+            () = self.router.until_busy(partition) => WaitStart::Done(Replies::busy(1)),
+        }
+    }
+
     /// Tries a command at the leader of its partition, lets it wait there, and moves on to the next leader when that
     /// changes.
     pub(crate) async fn run_waiting(&self, wait: &mut Wait) -> WaitResult {
@@ -147,7 +156,7 @@ impl Waits {
         if wait.partition.availability.is_down() {
             return Ok((SubBatchOutcome::Refused(Refusal::Unreachable), None));
         }
-        Ok(match wait.partition.wait_in_turn(&mut wait.wanted, || self.instant()).await {
+        Ok(match self.begin_wait(&wait.partition, &mut wait.wanted).await {
             WaitStart::Later => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
             WaitStart::Done(replies) => (SubBatchOutcome::Applied(replies), None),
             WaitStart::Waits(ticket) => {

@@ -60,7 +60,7 @@ impl Waits {
         };
         wanted.came_from(who.node, self.asking(who.node, partition.id()));
         let open = self.remote.open(who);
-        match partition.wait_in_turn(&mut wanted, || self.instant()).await {
+        match self.begin_wait(partition, &mut wanted).await {
             WaitStart::Later => SubBatchOutcome::Refused(Refusal::Unreachable),
             WaitStart::Done(replies) => SubBatchOutcome::Applied(replies),
             WaitStart::Refused(refusal) => SubBatchOutcome::Refused(refusal),

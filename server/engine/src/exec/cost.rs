@@ -75,7 +75,7 @@ pub fn depends_on_keys(spec: &CommandSpec) -> bool {
 
 /// Estimates how many elements a command uses in the selected database, and the cost of each.
 #[inline]
-pub(super) fn used_elements(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> (u64, Cost) {
+pub(crate) fn used_elements(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> (u64, Cost) {
     let sizes = || keys(spec, args).map(|key| elements(keyspace, key));
     match spec.work {
         Work::Little | Work::Script => (0, 0),
@@ -150,7 +150,7 @@ fn elements(keyspace: &Keyspace, key: &[u8]) -> u64 {
     }
 }
 
-pub(super) fn keys<'a>(spec: &CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+pub(crate) fn keys<'a>(spec: &CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let streams = if spec.keys == KeySpec::Streams { stream_keys(args.iter()).unwrap_or(0..0) } else { 0..0 };
     let counted = move |at| number(args, at).and_then(|count| usize::try_from(count).ok());
     streams.chain(spec.keys.positions(args.len(), counted)).filter_map(move |at| args.get(at))

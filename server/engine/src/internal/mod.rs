@@ -9,7 +9,7 @@
 pub mod blocked;
 pub mod digest;
 pub mod expire;
-pub mod key_journal;
+pub mod key_history;
 pub mod merge;
 pub mod migration;
 pub mod request_id;

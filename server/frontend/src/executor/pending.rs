@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_dispatch::batch::EncodedBatch;
 use larder_engine::exec::encoded_batch::{self, CommandOptions, Confinement};
-use larder_engine::exec::long_replies;
+use larder_engine::long_replies;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use std::num::NonZeroUsize;

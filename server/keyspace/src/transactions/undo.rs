@@ -324,25 +324,25 @@ impl Region {
 
     /// Must be called when an item is added.
     #[inline]
-    pub(crate) fn journal_added(&mut self, key: &[u8]) {
-        if !self.key_journals.is_empty() && !self.is_dry_run {
-            self.key_journals.note(self.database, key, None);
+    pub(crate) fn note_added(&mut self, key: &[u8]) {
+        if !self.key_histories.is_empty() && !self.is_dry_run {
+            self.key_histories.note(self.database, key, None);
         }
     }
 
     /// Must be called before an item is removed.
     #[inline]
-    pub(crate) fn journal_removed(&mut self, at: Ref) {
-        if !self.key_journals.is_empty() && !self.is_dry_run {
+    pub(crate) fn note_removed(&mut self, at: Ref) {
+        if !self.key_histories.is_empty() && !self.is_dry_run {
             let heap = &self.items.heap;
-            self.key_journals.note(self.database, heap.key(at), Some(heap.deadline(at).unwrap_or(0)));
+            self.key_histories.note(self.database, heap.key(at), Some(heap.deadline(at).unwrap_or(0)));
         }
     }
 
     /// Removes an item with its blessing.
     pub(crate) fn remove_item(&mut self, hash: u64, found: Found) {
         self.change_blessing(hash, found.at, false);
-        self.journal_removed(found.at);
+        self.note_removed(found.at);
         self.items.remove(hash, found);
     }
 
@@ -421,7 +421,7 @@ impl Region {
         let content = match base {
             Base::Current => return,
             Base::Absent => {
-                found.iter().for_each(|found| self.journal_removed(found.at));
+                found.iter().for_each(|found| self.note_removed(found.at));
                 return found.into_iter().for_each(|found| self.items.remove(hash, found));
             }
             Base::String => Content::Value(&record.bytes),
@@ -433,7 +433,7 @@ impl Region {
             None => {
                 let tick = self.use_at(None);
                 self.items.insert(hash, key, content, deadline, tick);
-                self.journal_added(key);
+                self.note_added(key);
             }
         }
     }

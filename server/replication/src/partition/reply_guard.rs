@@ -5,7 +5,7 @@ use super::state::PartitionState;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::effects::Effects;
-use larder_engine::exec::long_replies;
+use larder_engine::long_replies;
 use larder_protocol::ReplyBuffer;
 use std::ops::Range;
 

@@ -11,8 +11,8 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_base::random::mix;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::long_replies::is_over_limit;
 use larder_engine::internal::transaction::program::Step;
+use larder_engine::long_replies::is_over_limit;
 use larder_protocol::Flags;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

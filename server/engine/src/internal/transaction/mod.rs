@@ -28,7 +28,7 @@ use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_keyspace::transactions::{self, Conditions, LockMode, TransactionId, Verdict};
-use larder_keyspace::{ExpiryOutcome, Keyspace, key_journal};
+use larder_keyspace::{ExpiryOutcome, Keyspace, key_history};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, scan};
 
 pub(super) const MALFORMED: CommandError = CommandError::text("ERR malformed step of a transaction");
@@ -245,7 +245,7 @@ fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     if is_late || read == Some(None) || !context.keyspace.transactions_mut().commit(id, decision) {
         return Err(CommandError::RolledBack);
     }
-    key_journal::begin_group(&mut context.keyspace, Some(id));
+    key_history::begin_group(&mut context.keyspace, Some(id));
     if let Some((conditions, intent)) = read.flatten() {
         // The APPLY has to run under the size thresholds that the coordinator has used.
         context.keyspace.transactions_mut().begin(id, intent.commit_partition, conditions);
@@ -263,11 +263,11 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         reply.raw(RELEASED);
         return Ok(());
     };
-    key_journal::begin_group(&mut context.keyspace, Some(id));
+    key_history::begin_group(&mut context.keyspace, Some(id));
     program::apply(context, lock.conditions, &lock.program);
     program::apply(context, lock.conditions, &args[2]);
     program::invalidate_arrivals(context, [&lock.program, &args[2]]);
-    key_journal::begin_group(&mut context.keyspace, None);
+    key_history::begin_group(&mut context.keyspace, None);
     done(context, reply)
 }
 

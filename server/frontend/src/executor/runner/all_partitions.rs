@@ -54,10 +54,10 @@ impl Runner {
                 .await
                 .map_err(|failure| dispatcher.router.rejection(failure, 0))?;
         }
-        let _none_moves = dispatcher.router.mode_lock.read().await;
+        let none_moves = dispatcher.router.mode_lock.read().await;
         let (mark, mut suspension) = (out.len(), None);
         let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
-        let mut has_migrated = false;
+        let (mut has_migrated, mut lost_histories) = (false, 0);
         loop {
             self.refuse_in_outage(entry)?;
             if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
@@ -76,6 +76,11 @@ impl Runner {
                 // A key that migrates between the answers of two partitions is missed, or counted twice.
                 Ok(()) if needs_still_keys && self.current_key_map().await?.version != self.cached.map.version => {
                     has_migrated = true
+                }
+                Err(Rejection::HistoryLost) if lost_histories < key_listing::RETRIES_MAX => lost_histories += 1,
+                Err(Rejection::HistoryLost) => {
+                    drop((suspension, none_moves));
+                    return Box::pin(self.transact(entry, args, Occasion::Listing, out)).await;
                 }
                 result => return result,
             }
@@ -160,8 +165,8 @@ impl Runner {
                 if entry.is_write() {
                     fragments.iter().for_each(|fragment| self.written.mark(fragment.partition));
                 }
-                if key_listing::needs_journals(self, entry, &fragments) {
-                    return self.list_keys(entry, run, &fragments, out).await;
+                if key_listing::needs_histories(self, entry, &fragments) {
+                    return Box::pin(key_listing::answer(self, entry, run, &fragments, out)).await;
                 }
                 let results = self.run_fragments(entry, run, &fragments).await;
                 if !entry.spec.once_everywhere && results.iter().any(|result| matches!(result, Err(Failure::KeysMoved)))
@@ -175,23 +180,6 @@ impl Runner {
             Handler::Scan(_, Scan::Keys) => self.scan(entry, None, args, out).await,
             _ => Err(Rejection::BadKeys),
         }
-    }
-
-    /// KEYS or DBSIZE. If the journals keep getting lost, it runs as a transaction.
-    async fn list_keys(
-        &mut self,
-        entry: &CommandEntry,
-        run: DataFn,
-        fragments: &[Fragment],
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        const ATTEMPTS_MAX: usize = 3;
-        for _ in 0..ATTEMPTS_MAX {
-            if Box::pin(key_listing::answer(self, entry, run, fragments, out)).await? {
-                return Ok(());
-            }
-        }
-        Box::pin(self.transact(entry, fragments[0].command.get(0), Occasion::ExpensiveFragments, out)).await
     }
 
     /// The partitions in the connection's scope, in order. In single-partition mode, only the first one has any.

@@ -8,6 +8,7 @@ use larder_dispatch::batch::{Delivery, EncodedBatch, Failure};
 use larder_dispatch::coordinator::Request;
 use larder_dispatch::key_positions;
 use larder_dispatch::rejection::Rejection;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
@@ -21,6 +22,8 @@ pub enum Occasion {
     Fragments,
     /// The same, and it is known to have a long reply.
     ExpensiveFragments,
+    /// It lists or counts the keys in the scope of its port, and has failed to do so without locks.
+    Listing,
 }
 
 /// An attempt to deliver commands that take effect together, within the reply window.
@@ -89,7 +92,8 @@ impl Runner {
         let mut attempt = self.begin_attempts(&mut batch, true).await;
         let delivery = loop {
             let expense = Some(&self.expense);
-            let request = Request { is_expensive, needs_several_slots, expense, ..Request::new(&batch) };
+            let port = if occasion == Occasion::Listing { self.session.port } else { PortKind::Client };
+            let request = Request { is_expensive, needs_several_slots, expense, port, ..Request::new(&batch) };
             let delivery = self.dispatcher.coordinator.transact(request).await;
             if let Some(delivery) = self.end_attempt(&mut attempt, &mut batch, delivery).await {
                 break delivery;

@@ -1,5 +1,5 @@
 //! KEYS and DBSIZE, which see each command whole or not at all, and take no locks. The partitions answer at different
-//! moments, and their [key journals](larder_keyspace::key_journal) say how to correct that.
+//! moments, and their [key histories](larder_keyspace::key_history) say how to correct that.
 
 use super::Runner;
 use bytes::{Bytes, BytesMut};
@@ -11,30 +11,33 @@ use larder_dispatch::fragments::Fragment;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::internal::key_journal::{CLOSE, KEY_JOURNAL, MARK, OPEN};
+use larder_engine::internal::key_history::{CLOSE, KEY_HISTORY, MARK, OPEN};
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::Scope;
-use larder_keyspace::key_journal::Cut;
+use larder_keyspace::key_history::Cut;
 use larder_protocol::{ReplyBuffer, scan};
 use std::sync::Arc;
 
-/// Whether a command on these partitions needs their journals. Even in one, a long KEYS lets other commands run.
-pub(super) fn needs_journals(runner: &Runner, entry: &CommandEntry, fragments: &[Fragment]) -> bool {
+/// How often a command starts again after a history was lost, before it runs as a transaction.
+pub(super) const RETRIES_MAX: usize = 2;
+
+/// Whether a command on these partitions needs their histories. Even in one, a long KEYS lets other commands run.
+pub(super) fn needs_histories(runner: &Runner, entry: &CommandEntry, fragments: &[Fragment]) -> bool {
     (entry.spec.id == KEYS.id && !fragments.is_empty() || entry.spec.id == DBSIZE.id && fragments.len() > 1)
-        && runner.dispatcher.node.level() >= KEY_JOURNAL.level
+        && runner.dispatcher.node.level() >= KEY_HISTORY.level
 }
 
-/// Answers KEYS or DBSIZE. Returns false, with nothing written, if a journal was lost: by a change of leader, by a
-/// flush, or because too many keys came and went.
+/// Answers KEYS or DBSIZE. Fails with [`Rejection::HistoryLost`] after a change of leader or a flush, or if too many
+/// keys came and went.
 pub(super) async fn answer(
     runner: &mut Runner,
     entry: &CommandEntry,
     run: DataFn,
     fragments: &[Fragment],
     out: &mut ReplyBuffer,
-) -> Result<bool, Rejection> {
+) -> Result<(), Rejection> {
     let id = runner.dispatcher.router.next_seed();
     let marked = match step(runner, fragments, id, OPEN).await {
         Ok(_) => step(runner, fragments, id, MARK).await,
@@ -54,27 +57,27 @@ pub(super) async fn answer(
     let lists = lists.map_err(|failure| runner.dispatcher.router.rejection(failure, fragments[0].slot))?;
     if let Some(error) = lists.iter().find(|list| list.starts_with(b"-")) {
         out.raw(error);
-        return Ok(true);
+        return Ok(());
     }
     let pattern = is_keys.then(|| fragments[0].command.get(0)[1].to_vec());
     let bytes = lists.iter().chain(&closed).map(Bytes::len).sum();
     let write = move |out: &mut ReplyBuffer| {
-        let journals: Vec<&[u8]> = closed.iter().map(|reply| string_of(reply)).collect::<Option<_>>()?;
-        let cut = Cut::of(journals.into_iter())?;
+        let histories: Vec<&[u8]> = closed.iter().map(|reply| string_of(reply)).collect::<Option<_>>()?;
+        let cut = Cut::of(histories.into_iter())?;
         match pattern {
             Some(pattern) => write_keys(&lists, &cut, &KeyFilter::new(&pattern), out)?,
             None => out.integer(cut.len as i64),
         }
         Some(())
     };
-    Ok(runner.dispatcher.router.write_off_core(bytes, out, write).await.is_some())
+    runner.dispatcher.router.write_off_core(bytes, out, write).await.ok_or(Rejection::HistoryLost)
 }
 
 fn steps(runner: &Runner, fragments: &[Fragment], id: u64, step: &[u8]) -> Vec<RoutedBatch> {
     let scope = if runner.cached.map.is_single { runner.options().scope } else { Scope::OwnOnly };
     let options = CommandOptions { scope, database: runner.session.database, ..CommandOptions::default() };
     let mut bytes = BytesMut::new();
-    encoded_batch::encode_words(&mut bytes, &KEY_JOURNAL, options, [&id.to_le_bytes()[..], step]);
+    encoded_batch::encode_words(&mut bytes, &KEY_HISTORY, options, [&id.to_le_bytes()[..], step]);
     fragments.iter().map(|it| runner.dispatcher.router.step(it.partition, bytes.clone(), ClientId::NONE)).collect()
 }
 

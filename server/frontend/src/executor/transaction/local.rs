@@ -19,7 +19,7 @@ use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
-use larder_engine::exec::long_replies::Forecast;
+use larder_engine::long_replies::Forecast;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

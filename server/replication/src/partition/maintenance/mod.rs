@@ -498,7 +498,7 @@ impl Maintenance {
             let Some(mut state) = partition.enter() else { continue };
             if !state.has_uncommitted() {
                 state.keyspace.date_changes(self.env.boot_ns);
-                larder_keyspace::key_journal::drop_abandoned(&mut state.keyspace, self.env.boot_ns);
+                larder_keyspace::key_history::drop_abandoned(&mut state.keyspace, self.env.boot_ns);
             }
             if !matches!(state.role, Role::Solo | Role::Leader) {
                 continue;

@@ -10,15 +10,15 @@
 //! Rounds are slow, so a leader defers only for the commands that were blocked when the pipeline arrived, and lets
 //! pushes follow each other.
 
-use super::Awaited;
-use crate::partition::{PartitionState, Role, SubBatch};
+use super::{Awaited, unblock_task};
+use crate::partition::{Partition, PartitionState, Role, SubBatch};
 use bytes::{Bytes, BytesMut};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
-use larder_engine::exec::requests::requests;
 use larder_engine::internal::blocked::{DEFERRED, may_feed, only_adds};
 use larder_engine::internal::transaction::{self, claims};
+use larder_engine::requests::requests;
 use larder_engine::spec::key_positions::key_positions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,15 +56,15 @@ pub fn serve_between_requests(state: &mut PartitionState) {
 
 /// Prepares a sub-batch for a leader's log. Returns it, unless it is held until the next round of attempts is over.
 #[inline]
-pub fn give_way(state: &mut PartitionState, sub_batch: SubBatch) -> Option<SubBatch> {
+pub fn give_way(partition: &Arc<Partition>, state: &mut PartitionState, sub_batch: SubBatch) -> Option<SubBatch> {
     if state.waiters.is_empty() && state.waiters.pipelines.horizons.is_empty() {
         return Some(sub_batch);
     }
-    defer_and_hold(state, sub_batch)
+    defer_and_hold(partition, state, sub_batch)
 }
 
 #[inline(never)]
-fn defer_and_hold(state: &mut PartitionState, mut sub_batch: SubBatch) -> Option<SubBatch> {
+fn defer_and_hold(partition: &Arc<Partition>, state: &mut PartitionState, mut sub_batch: SubBatch) -> Option<SubBatch> {
     if state.level < FeatureLevel::DEFERRED_COMMANDS || transaction::is_step(&sub_batch.encoded) {
         return Some(sub_batch);
     }
@@ -85,7 +85,7 @@ fn defer_and_hold(state: &mut PartitionState, mut sub_batch: SubBatch) -> Option
         return Some(sub_batch);
     }
     waiters.pipelines.held.push(sub_batch);
-    waiters.wake();
+    unblock_task::attend(partition, waiters);
     None
 }
 

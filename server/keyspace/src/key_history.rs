@@ -1,20 +1,20 @@
-//! Key journals: the keys that come and go while KEYS or DBSIZE reads several partitions, or one in slices.
+//! Key histories: the keys that come and go while KEYS or DBSIZE reads several partitions, or one in slices.
 //!
-//! The reader opens a journal in each partition, marks each, and closes each: three rounds, of which none begins before
+//! The reader opens a history in each partition, marks each, and closes each: three rounds, of which none begins before
 //! the last has ended. Marking and closing wait for the transactions that hold locks then, but nothing waits for the
-//! reader. From the journals it computes a [`Cut`], which has each command whole or not at all.
+//! reader. From the histories it computes a [`Cut`], which has each command whole or not at all.
 //!
-//! A journal is a sequence of *groups*. One begins with the COMMIT or the APPLY of a distributed transaction, and
+//! A history is a sequence of *groups*. One begins with the COMMIT or the APPLY of a distributed transaction, and
 //! another after each APPLY. So a group holds whole commands, or one partition's share of a transaction. The cut has
 //!
-//! 1. the groups that begin before their journal's mark, and so all that was acknowledged before the reader began;
+//! 1. the groups that begin before their history's mark, and so all that was acknowledged before the reader began;
 //! 2. with a group, the other groups of its transaction;
 //! 3. with a group, the earlier groups that change one of its keys.
 //!
 //! All these transactions have committed before the last mark, so each partition has applied them when it is closed.
-//! One that a partition has applied before its journal was open is applied everywhere before the marks.
+//! One that a partition has applied before its history was open is applied everywhere before the marks.
 //!
-//! Journals belong to one replica, and are no replicated state.
+//! Histories belong to one replica, and are no replicated state.
 
 use crate::Keyspace;
 use crate::transactions::TransactionId;
@@ -24,7 +24,7 @@ use larder_base::ids::DatabaseNo;
 use larder_base::varint::{put_bytes, put_number};
 use std::collections::{BTreeMap, HashMap};
 
-/// A longer journal of a region is dropped, and so is an older one: its reader may be gone.
+/// A longer history of a region is dropped, and so is an older one: its reader may be gone.
 const BYTES_MAX: usize = 2 << 20;
 const LIFE_NS: u64 = 120_000_000_000;
 
@@ -34,26 +34,26 @@ const REMOVED: u8 = 1;
 const GROUP: u8 = 2;
 const MARK: u8 = 3;
 
-/// The journal of one reader in one region.
-pub(crate) struct KeyJournal {
+/// The history of one reader in one region.
+pub(crate) struct KeyHistory {
     id: u64,
     database: DatabaseNo,
     opened_ns: u64,
     records: Vec<u8>,
 }
 
-impl KeyJournal {
+impl KeyHistory {
     fn put(&mut self, kind: u8, bytes: &[u8]) {
         self.records.push(kind);
         put_bytes(&mut self.records, bytes);
     }
 }
 
-/// The open journals of a region.
+/// The open histories of a region.
 #[derive(Default)]
-pub(crate) struct KeyJournals(Vec<KeyJournal>);
+pub(crate) struct KeyHistories(Vec<KeyHistory>);
 
-impl KeyJournals {
+impl KeyHistories {
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -62,11 +62,11 @@ impl KeyJournals {
     /// Notes that a key is added, or removed with this deadline (0: none).
     #[cold]
     pub fn note(&mut self, database: DatabaseNo, key: &[u8], removed_deadline: Option<UnixMs>) {
-        for journal in self.0.iter_mut().filter(|journal| journal.database == database) {
-            journal.put(if removed_deadline.is_some() { REMOVED } else { ADDED }, key);
-            removed_deadline.into_iter().for_each(|deadline| put_number(&mut journal.records, deadline));
+        for history in self.0.iter_mut().filter(|history| history.database == database) {
+            history.put(if removed_deadline.is_some() { REMOVED } else { ADDED }, key);
+            removed_deadline.into_iter().for_each(|deadline| put_number(&mut history.records, deadline));
         }
-        self.0.retain(|journal| journal.records.len() <= BYTES_MAX);
+        self.0.retain(|history| history.records.len() <= BYTES_MAX);
     }
 
     /// Must be called when whole databases change. The readers then start again.
@@ -75,49 +75,49 @@ impl KeyJournals {
     }
 }
 
-/// Opens a journal of the selected database at boot time `now_ns`.
+/// Opens a history of the selected database at boot time `now_ns`.
 pub fn open(keyspace: &mut Keyspace, id: u64, now_ns: u64) {
     let database = keyspace.database();
-    for KeyJournals(all) in keyspace.all_mut().map(|region| &mut region.key_journals) {
-        all.retain(|journal| journal.id != id);
-        all.push(KeyJournal { id, database, opened_ns: now_ns, records: Vec::new() });
+    for KeyHistories(all) in keyspace.all_mut().map(|region| &mut region.key_histories) {
+        all.retain(|history| history.id != id);
+        all.push(KeyHistory { id, database, opened_ns: now_ns, records: Vec::new() });
     }
 }
 
 pub fn mark(keyspace: &mut Keyspace, id: u64) {
-    let journals = keyspace.all_mut().flat_map(|region| &mut region.key_journals.0);
-    journals.filter(|journal| journal.id == id).for_each(|journal| journal.put(MARK, b""));
+    let histories = keyspace.all_mut().flat_map(|region| &mut region.key_histories.0);
+    histories.filter(|history| history.id == id).for_each(|history| history.put(MARK, b""));
 }
 
 /// Begins a group, with the id of its transaction if it has one.
 #[inline]
 pub fn begin_group(keyspace: &mut Keyspace, transaction: Option<TransactionId>) {
-    for journal in &mut keyspace.own.key_journals.0 {
-        journal.put(GROUP, transaction.map(TransactionId::to_bytes).as_ref().map_or(&[], |id| id));
+    for history in &mut keyspace.own.key_histories.0 {
+        history.put(GROUP, transaction.map(TransactionId::to_bytes).as_ref().map_or(&[], |id| id));
     }
 }
 
-/// The number of keys, the time and the journal of each region, for [`Cut::of`]. `None` if a journal was dropped.
+/// The number of keys, the time and the history of each region, for [`Cut::of`]. `None` if a history was dropped.
 pub fn read(keyspace: &Keyspace, id: u64, now: UnixMs) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     put_number(&mut out, keyspace.len() as u64);
     put_number(&mut out, now);
     for region in keyspace.all() {
-        put_bytes(&mut out, &region.key_journals.0.iter().find(|journal| journal.id == id)?.records);
+        put_bytes(&mut out, &region.key_histories.0.iter().find(|history| history.id == id)?.records);
     }
     Some(out)
 }
 
 pub fn close(keyspace: &mut Keyspace, id: u64) {
-    keyspace.all_mut().for_each(|region| region.key_journals.0.retain(|journal| journal.id != id));
+    keyspace.all_mut().for_each(|region| region.key_histories.0.retain(|history| history.id != id));
 }
 
-/// Drops the journals whose readers have not come back.
+/// Drops the histories whose readers have not come back.
 pub fn drop_abandoned(keyspace: &mut Keyspace, now_ns: impl FnOnce() -> u64) {
-    if keyspace.all().any(|region| !region.key_journals.is_empty()) {
+    if keyspace.all().any(|region| !region.key_histories.is_empty()) {
         let now_ns = now_ns();
-        let is_alive = |journal: &KeyJournal| now_ns < journal.opened_ns + LIFE_NS;
-        keyspace.all_mut().for_each(|region| region.key_journals.0.retain(is_alive));
+        let is_alive = |history: &KeyHistory| now_ns < history.opened_ns + LIFE_NS;
+        keyspace.all_mut().for_each(|region| region.key_histories.0.retain(is_alive));
     }
 }
 
@@ -143,8 +143,8 @@ struct Group<'a> {
 pub struct Cut<'a> {
     /// The number of keys.
     pub len: u64,
-    /// The keys that came or went while the journals were open, and whether each exists. Others were there all the time
-    /// or never.
+    /// The keys that came or went while the histories were open, and whether each exists. Others were there all the
+    /// time or never.
     pub changed: BTreeMap<&'a [u8], bool>,
 }
 
@@ -286,8 +286,8 @@ mod tests {
                 mark(keyspace, 7);
                 keyspace.each_key(0, &mut |key| listed.push(key.to_vec()));
             });
-            let journals = renames.round(|keyspace| read(keyspace, 7, 0).unwrap());
-            let cut = Cut::of(journals.iter().map(Vec::as_slice)).unwrap();
+            let histories = renames.round(|keyspace| read(keyspace, 7, 0).unwrap());
+            let cut = Cut::of(histories.iter().map(Vec::as_slice)).unwrap();
             let unchanged = listed.iter().filter(|key| !cut.changed.contains_key(&key[..])).count();
             assert_eq!((cut.len, unchanged + cut.changed.values().filter(|it| **it).count()), (4, 4), "seed {seed}");
             torn += usize::from(listed.len() != 4);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_is_dropped_by_a_flush_by_its_length_and_by_its_age() {
+    fn a_history_is_dropped_by_a_flush_by_its_length_and_by_its_age() {
         let drops: [fn(&mut Keyspace); 3] = [
             |keyspace| drop(keyspace.clear()),
             |keyspace| keyspace.set_string(&vec![0; BYTES_MAX], b"", Deadline::Clear, None),

@@ -1,7 +1,7 @@
 //! Divides a sub-batch into *requests*: transactions, and the commands outside of them. Nothing may come between the
 //! commands of a request, and a limit undoes all of them or none.
 
-use super::encoded_batch::{BatchReader, Confinement};
+use crate::exec::encoded_batch::{BatchReader, Confinement};
 use crate::internal::request_id::REQUEST_ID;
 use std::ops::Range;
 

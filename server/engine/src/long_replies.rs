@@ -1,14 +1,14 @@
 //! Forecasts which requests that write will have replies beyond a limit, and names the errors of such limits.
 //!
 //! The reply of `MULTI; LRANGE; DEL; EXEC` or of LPOP is all that is left of the elements, so such a
-//! [request](super::requests) has to be answered in full or have no effect. To undo it takes a savepoint, and at a
+//! [request](crate::requests) has to be answered in full or have no effect. To undo it takes a savepoint, and at a
 //! leader speculative execution. So only those get one whose replies are forecast to be too long. If the forecast
 //! misses one, it is answered beyond the limit of a request.
 
-use super::cost::{self, Work};
-use super::encoded_batch::{BatchReader, Confinement};
-use super::number::parse_i64;
-use super::requests::requests;
+use crate::exec::cost::{self, Work};
+use crate::exec::encoded_batch::{BatchReader, Confinement};
+use crate::exec::number::parse_i64;
+use crate::requests::requests;
 use crate::{CommandError, CommandSpec, Family};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_keyspace::Keyspace;
