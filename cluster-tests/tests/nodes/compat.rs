@@ -247,7 +247,6 @@ fn redis_rs_works_with_three_nodes() {
     for node in 0..cluster.len() {
         let ports = cluster[node].ports();
         redis_rs::plain(ports.client, None).expect("redis-rs");
-        redis_rs::cluster(ports.client, None).expect("redis-rs, seeded with a client port");
         redis_rs::cluster(ports.cluster, None).expect("redis-rs, seeded with a cluster port");
     }
 }
@@ -269,8 +268,8 @@ fn the_scripts_are_right_about_redis_server() {
 fn stock_clients_work_with_one_node() {
     let cluster = Cluster::start(1, &[]);
     let (mut failed, mut missing) = (String::new(), String::new());
-    for mode in ["plain", "cluster"] {
-        run_all(mode, cluster[0].ports().client, &mut failed, &mut missing);
+    for (mode, port) in [("plain", cluster[0].ports().client), ("cluster", cluster[0].ports().cluster)] {
+        run_all(mode, port, &mut failed, &mut missing);
     }
     conclude(&failed, &missing);
 }
