@@ -1,5 +1,6 @@
 // Counts with redigo on the client port and with redisc on the cluster port, until the key "stop" exists.
 // No command may fail, none is redirected twice, and no increment may be lost or repeated.
+// The arguments are the address of a client port, and then those of cluster ports.
 package main
 
 import (
@@ -48,7 +49,7 @@ func main() {
 	}
 	plain.Close()
 
-	cluster := &redisc.Cluster{StartupNodes: os.Args[1:], CreatePool: newPool}
+	cluster := &redisc.Cluster{StartupNodes: os.Args[2:], CreatePool: newPool}
 	must(0, cluster.Refresh())
 	for round := 1; run(cluster, "EXISTS", "stop") == 0; round++ {
 		for number := 0; number < keys; number++ {

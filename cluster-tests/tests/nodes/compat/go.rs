@@ -16,6 +16,7 @@ fn redisc_has_no_error_in_a_rolling_restart_a_join_and_a_drain() {
     }
     let mut cluster = Cluster::start(3, &[]);
     let mut command = Command::new(program);
+    command.arg(cluster[0].address().to_string());
     command.args((0..3).map(|node| format!("127.0.0.1:{}", cluster[node].ports().cluster)));
     let client = std::thread::spawn(move || output_of(&mut command, 10 * SCRIPT_LIMIT));
     let await_round = |cluster: &Cluster| {
