@@ -3,7 +3,7 @@
 mod differential;
 
 use cluster_tests::process::{
-    Authority, Cluster, NodeSite, Ports, free_ports, leave_out, run_larder, security, wait_until,
+    Authority, Cluster, NodeSite, Ports, Value, free_ports, leave_out, run_larder, security, wait_until,
 };
 use rustls::{ClientConnection, StreamOwned};
 use std::collections::BTreeMap;
@@ -90,7 +90,7 @@ fn flags_survive_a_failover_a_full_restart_and_a_backup() {
             assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
         };
         run(write);
-        until(addresses[0], "flush_all", "OK|");
+        assert_eq!(cluster[0].ask("FLUSHALL").text(), "OK");
         run(read);
         until(addresses[1], "get leased k", "VALUE leased 5 1|w|VALUE k 0 1|w|END|");
     }
@@ -117,6 +117,29 @@ fn users_log_in_and_keep_to_their_permissions() {
     wait_until("the delayed flush", LIMIT, || {
         (admin.words("DBSIZE").unwrap().integer() == 0).then_some(()).ok_or("there are keys")
     });
+}
+
+#[test]
+fn flush_all_spares_what_is_no_cached_string_and_its_delay_outlasts_the_node() {
+    const KEPT: [&str; 5] = ["RPUSH mail 1", "HSET job a 1", "SET session:1 a", "SET arq:job:1 a", "SET theme a"];
+    let (mut cluster, addresses) = start(3, &["--maxmemory-protect", "session:*", "--keys", "spread"]);
+    for command in KEPT.into_iter().chain(["SET page a", "BLESS SET theme NO-EVICT"]) {
+        assert!(!matches!(cluster[1].ask(command), Value::Error(_)), "{command}");
+    }
+    let kept = |cluster: &Cluster| cluster[2].ask("EXISTS mail job session:1 arq:job:1 theme").integer();
+    let mut stream = connect(addresses[0]);
+    assert_eq!(say(&mut stream, "set a 0 0 1|v|flush_all|set b 0 0 1|v"), "STORED|OK|STORED|");
+    assert_eq!(say(&mut connect(addresses[2]), "get a page b"), "VALUE b 0 1|v|END|");
+    assert_eq!(cluster[1].ask("BLESS CLEAR theme NO-EVICT").integer(), 1);
+    assert_eq!(kept(&cluster), 5);
+
+    assert_eq!(say(&mut stream, "flush_all 1000|get b|flush_all 2"), "OK|VALUE b 0 1|v|END|OK|");
+    cluster[0].kill();
+    until(addresses[1], "get b", "END|");
+    wait_until("the flushed keys are swept", LIMIT, || {
+        matches!(cluster[2].ask("DBSIZE"), Value::Integer(4)).then_some(()).ok_or("there are others")
+    });
+    assert_eq!(kept(&cluster), 4);
 }
 
 #[test]

@@ -150,6 +150,8 @@ impl FeatureLevel {
     pub const KEY_HISTORIES: Self = Self(6);
     /// Searches remove the escapes from the words and tags in PARAMS.
     pub const ESCAPED_PARAMETERS: Self = Self(6);
+    /// memcached's `flush_all` invalidates only cached strings, and the metadata group keeps the time of a delayed one.
+    pub const STRING_FLUSHES: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

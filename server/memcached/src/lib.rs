@@ -148,9 +148,7 @@ impl Decoder<'_> {
 
     /// Ends the batch with a `flush_all`.
     fn flush(&mut self, exptime: i64, answer: Answer) -> Flow {
-        if exptime <= 0 {
-            self.batch.push(&[b"FLUSHDB", b"ASYNC"]);
-        }
+        self.batch.push(&[b"FLUSHDB", b"ASYNC"]);
         self.state.flush_delay = Some(exptime.max(0) as u64);
         self.counted = Counted::Flush;
         self.answer(answer);
@@ -202,8 +200,8 @@ impl Translator {
         self.missing_bytes
     }
 
-    /// The expiry time of the `flush_all` that ends the batch, if one does. For 0, the batch has the command. For a
-    /// later time, the caller schedules the flush once all commands have run, and adds a reply for it.
+    /// The expiry time of the `flush_all` that ends the batch, if one does. Its command is FLUSHDB, which the caller
+    /// has to limit to cached strings, and to delay unless the time is 0.
     pub fn take_flush(&mut self) -> Option<u64> {
         self.flush_delay.take()
     }

@@ -79,6 +79,8 @@ impl MetadataState {
             C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),
             C::Stopped { node } => self.note_stopped(node),
             C::SkipInvalidation { partitions } => self.skip_invalidation(&partitions),
+            C::SetDelayedFlush(flush) => self.set_delayed_flush(flush),
+            C::EndDelayedFlush(flush) => self.end_delayed_flush(flush),
             C::AcknowledgeLosses { count } => self.acknowledge_losses(count),
             C::Resumed { no, incarnation } => self.note_resumed(no, incarnation),
             C::AcquireStop { replica, unavailable } => self.acquire_stop(replica, &unavailable),

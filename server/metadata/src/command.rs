@@ -179,6 +179,10 @@ pub enum MetadataCommand {
     ChangeLease { no: NodeNo, expected: u64, change: super::LeaseChange },
     /// Records that an operator knows of the first `count` [losses](super::MetadataState::losses).
     AcknowledgeLosses { count: u64 },
+    /// Replaces the delayed `flush_all`, or cancels it.
+    SetDelayedFlush(Option<super::DelayedFlush>),
+    /// Records that it has run.
+    EndDelayedFlush(super::DelayedFlush),
     /// Replaces the addresses that this incarnation of a node advertises.
     SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
     /// Cordons a node, or ends its cordon.
@@ -335,6 +339,7 @@ impl MetadataCommand {
             // Proposed at a lower level, but only while no older program runs. One that finds it in the log stops.
             Self::ForceLevel { .. } => FeatureLevel::FORCED_LEVEL,
             Self::Stopped { .. } | Self::SkipInvalidation { .. } => FeatureLevel::SKIPPED_INVALIDATIONS,
+            Self::SetDelayedFlush(_) | Self::EndDelayedFlush(_) => FeatureLevel::STRING_FLUSHES,
             Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
             Self::SetCordoned { .. } => FeatureLevel::AVOIDED_NODES,
             Self::SetReplicaAddress { .. } | Self::SetShards(_) => FeatureLevel::SHARDS,

@@ -32,6 +32,7 @@ mod disk;
 #[cfg(test)]
 mod disk_faults;
 mod disk_thread;
+mod flushes;
 mod generation;
 mod group;
 #[cfg(test)]
@@ -60,6 +61,7 @@ pub use apply::{NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 pub use command::{Applied, MetadataCommand, MetadataResponse, Refused, Registration};
 pub use credentials::{FilesUpdate, NodeFiles};
 pub use data_dir_error::DataDirError;
+pub use flushes::DelayedFlush;
 pub use generation::Generation;
 pub use group::{MetadataError, MetadataGroup, MetadataTiming};
 pub use history::{Fingerprint, Grant, rules_in_force};

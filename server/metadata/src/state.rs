@@ -76,6 +76,8 @@ pub struct MetadataState {
     /// The masters and replicas that cluster clients see.
     #[serde(default, skip_serializing_if = "Shards::is_default")]
     pub shards: Shards,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delayed_flush: Option<super::DelayedFlush>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field")]

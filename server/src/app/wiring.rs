@@ -141,6 +141,7 @@ pub(super) async fn start_dispatcher(
     core.spawn(cluster.member().messages.serve(&port).boxed());
     core.spawn(dispatcher.recover_transactions().boxed());
     core.spawn(dispatcher.searches.maintain());
+    core.spawn(Arc::clone(&dispatcher.cache).run_delayed_flushes());
     core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)).boxed());
     dispatcher.placement.tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.

@@ -151,7 +151,7 @@ impl CacheSteps {
             let holders = self.holders();
             let is_broadcast = Self::is_broadcast(invalidation, &holders, attempt);
             // No partition refuses these for a key that is yet to be restored. Tagged items are never restored.
-            if is_broadcast || matches!(invalidation.target, Target::Prefix(_)) {
+            if is_broadcast || invalidation.target.is_broad() {
                 Box::pin(self.placement.until_repaired()).await.map_err(StepFailure::Failed)?;
             }
             let mut parts = self.divide(invalidation, &holders, is_broadcast);

@@ -1,5 +1,6 @@
 //! Runs the CACHE commands in steps (`commands::cache::steps`), from the client's node.
 
+mod flush;
 pub mod invalidation;
 pub mod lookup;
 

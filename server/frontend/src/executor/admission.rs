@@ -31,7 +31,6 @@ use larder_engine::acl::{Call, User};
 use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;
-use larder_engine::node::session::Session;
 use larder_engine::scripting::busy;
 use larder_engine::spec::lookup::{CommandEntry, Unknown};
 use larder_engine::spec::{Family, read_only_scripts};
@@ -284,20 +283,6 @@ impl ClientExecutor {
         } else {
             self.runner.session.log_in(known);
         }
-    }
-
-    /// An executor that runs a command later for this client's user, also after the client has gone.
-    ///
-    /// # Errors
-    /// If the user may not run it now.
-    pub(crate) fn delegate(&self, args: Args<'_>) -> Result<Self, Rejection> {
-        let (own, entry) = (&self.runner.session, self.lookup.find(args).map_err(|_| Rejection::UnknownCommand)?);
-        if let Some(user) = own.user().filter(|_| own.is_limited) {
-            check(&self.runner.dispatcher, own, user, &Call { entry, args, database: own.database }, Origin::TopLevel)?;
-        }
-        let mut session = Session::new(Arc::clone(&own.client), own.port, own.authenticated);
-        session.log_in(self.runner.dispatcher.node.clients().access.find(own.user_name()));
-        Ok(Self::new(Arc::clone(&self.runner.dispatcher), session))
     }
 
     /// Checks the queued commands of a transaction again, and records a denial in the ACL log.

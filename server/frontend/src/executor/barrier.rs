@@ -128,6 +128,11 @@ impl ClientExecutor {
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        if is_flush(entry.spec)
+            && let Some(result) = Box::pin(self.flush_all(out)).await
+        {
+            return result;
+        }
         let mark = out.len();
         self.runner.everywhere(entry, args, out).await?;
         if is_flush(entry.spec) {

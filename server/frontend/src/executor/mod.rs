@@ -18,6 +18,7 @@ mod barrier;
 mod batcher;
 mod blocking;
 mod cut_reads;
+mod flush_all;
 mod gates;
 mod key_filter;
 mod keyed;
@@ -86,6 +87,8 @@ pub struct ClientExecutor {
     has_failed_write: bool,
     /// Whether the next batch belongs to the same pipeline.
     continues_pipeline: bool,
+    /// See [`ClientExecutor::expect_flush_all`].
+    flush_all_exptime: Option<u64>,
 }
 
 /// Results of the steps taken before retrying a command, by its position in the batch.
@@ -150,6 +153,7 @@ impl ClientExecutor {
             is_streamed: false,
             has_failed_write: false,
             continues_pipeline: false,
+            flush_all_exptime: None,
         }
     }
 

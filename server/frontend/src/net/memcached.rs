@@ -6,29 +6,15 @@ use super::reply_batching::yield_to_ready_tasks;
 use super::socket::Socket;
 use super::time_slices;
 use super::waiting_batch::WaitingBatch;
-use crate::executor::ClientExecutor;
 use bytes::Buf;
-use larder_base::clock;
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_memcached::{Counters, Counts, Limits, Progress, Translator};
-use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer};
+use larder_protocol::ProtocolVersion;
 use larder_telemetry::Stats;
-use parking_lot::Mutex;
 use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::task::AbortHandle;
-
-/// A greater delay is a Unix time.
-const RELATIVE_SECONDS_MAX: u64 = 30 * 24 * 3600;
-
-/// The timer of a node's delayed `flush_all`. As in memcached, the next `flush_all` replaces it.
-#[derive(Default)]
-pub(super) struct FlushTimer(Mutex<Option<AbortHandle>>);
 
 pub(super) struct Memcached {
     pub translator: Translator,
-    pub flush_timer: Arc<FlushTimer>,
 }
 
 struct NodeCounters<'a>(&'a Stats);
@@ -42,47 +28,6 @@ impl Counters for NodeCounters<'_> {
 
     fn totals(&self) -> Counts {
         self.0.memcached.each_ref().map(|counter| counter.get())
-    }
-}
-
-impl FlushTimer {
-    /// Replaces the timer, if the client may flush. Replies unless `exptime` is 0, for which the command has run.
-    fn set(&self, executor: &ClientExecutor, exptime: u64, replies: &mut ReplyBuffer) {
-        let mut batch = CommandBatch::default();
-        batch.push(&[b"FLUSHDB", b"ASYNC"]);
-        let (delegate, mut refusal) = (executor.delegate(batch.args(&[], 0)), ReplyBuffer::default());
-        let replies = if exptime == 0 { &mut refusal } else { replies };
-        let mut delegate = match delegate {
-            Ok(delegate) => delegate,
-            Err(rejection) => return rejection.write(batch.args(&[], 0), replies),
-        };
-        let delay_ms = (exptime.min(u32::MAX.into()) * 1000).saturating_sub(if exptime > RELATIVE_SECONDS_MAX {
-            clock::unix_ms()
-        } else {
-            0
-        });
-        let flush = async move {
-            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-            let mut reply = ReplyBuffer::default();
-            while delegate.execute(&[], &batch, 0, &mut reply).await == 0 && delegate.is_parked() {
-                delegate.finish_wait(&mut reply).await;
-            }
-            if reply.as_slice().starts_with(b"-") {
-                tracing::warn!(error = %reply.as_slice().escape_ascii(), "a delayed flush_all has failed");
-            }
-        };
-        let timer = (exptime > 0).then(|| tokio::spawn(flush).abort_handle());
-        std::mem::replace(&mut *self.0.lock(), timer).iter().for_each(AbortHandle::abort);
-        replies.ok();
-    }
-}
-
-impl Drop for FlushTimer {
-    fn drop(&mut self) {
-        if let Some(timer) = self.0.get_mut().take().filter(|timer| !timer.is_finished()) {
-            tracing::warn!("a delayed flush_all is dropped, since this node stops");
-            timer.abort();
-        }
     }
 }
 
@@ -121,12 +66,13 @@ impl Connection {
     /// Runs the commands for `decoded` bytes of input, and sends the responses. Returns how much input they answer.
     async fn answer_batch(
         &mut self,
-        Memcached { translator, flush_timer, .. }: &mut Memcached,
+        Memcached { translator, .. }: &mut Memcached,
         mut buffers: Box<Buffers>,
         decoded: usize,
         stream: &mut Socket,
     ) -> Result<(Box<Buffers>, usize), End> {
         let mut at = 0;
+        translator.take_flush().into_iter().for_each(|exptime| self.executor.expect_flush_all(exptime));
         loop {
             let (mut replies, mut has_waited) = (Buffers::take(), false);
             if at < buffers.batch.len() {
@@ -138,11 +84,6 @@ impl Connection {
                 has_waited = waiting.has_waited;
             }
             time_slices::note_batch(self.executor.last_boot_ns());
-            if at == buffers.batch.len()
-                && let Some(exptime) = translator.take_flush()
-            {
-                flush_timer.set(&self.executor, exptime, &mut replies.output);
-            }
             let counters = &mut NodeCounters(self.node.stats());
             let progress =
                 translator.encode(&buffers.input, replies.output.as_slice(), counters, buffers.output.bytes_mut());

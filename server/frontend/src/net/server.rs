@@ -5,7 +5,7 @@ use super::connection::Connection;
 use super::core_balancer::CoreAssignment;
 use super::cores::Cores;
 use super::handshakes::Handshakes;
-use super::memcached::{FlushTimer, Memcached};
+use super::memcached::Memcached;
 use super::operators;
 use super::socket::{DetachedSocket, Socket};
 use super::sweep::sweep;
@@ -54,7 +54,6 @@ pub(super) struct ServerState {
     pub operators: operators::OperatorSlots,
     /// Networks of trusted proxies, which send a PROXY protocol header.
     pub proxies: Networks,
-    flush_timer: Arc<FlushTimer>,
 }
 
 impl ServerState {
@@ -80,9 +79,7 @@ impl ServerState {
         // Replies that are translated must be in one piece.
         let executor = if is_memcached { executor } else { executor.streamed() };
         let mut connection = Connection::new(Arc::clone(node), executor, tls_detection);
-        connection.memcached = is_memcached.then(|| {
-            Box::new(Memcached { translator: Default::default(), flush_timer: Arc::clone(&self.flush_timer) })
-        });
+        connection.memcached = is_memcached.then(|| Box::new(Memcached { translator: Default::default() }));
         spawn_on_core(connection, stream, self.cores.core_balancer().place());
         Ok(client)
     }
@@ -114,8 +111,7 @@ impl Server {
         let operators = operators::OperatorSlots::default();
         let proxies =
             Networks::parse(&dispatcher.node.settings().get(setting!("proxy-protocol-from"))).unwrap_or_default();
-        let shared =
-            Arc::new(ServerState { dispatcher, cores, handshakes, operators, proxies, flush_timer: Arc::default() });
+        let shared = Arc::new(ServerState { dispatcher, cores, handshakes, operators, proxies });
         let core = shared.cores.handle(0).clone();
         let _entered = core.enter();
         let mut addresses = Vec::new();

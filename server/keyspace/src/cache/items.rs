@@ -41,9 +41,20 @@ impl Heap {
     }
 
     fn is_invalidated(&self, at: Ref) -> bool {
-        let verdict =
-            |pending: &PendingInvalidations| pending.verdict(self.key(at), self.annotation(at), || self.hash_at(at));
+        let verdict = |pending: &PendingInvalidations| {
+            pending.verdict(self.key(at), self.annotation(at), || self.is_flushable(at), || self.hash_at(at))
+        };
         self.pending.as_deref().and_then(verdict).is_some()
+    }
+
+    /// Whether an item is a string that is not blessed.
+    fn is_flushable(&self, at: Ref) -> bool {
+        !self.parts(at).1.is_collection() && !self.protection.is_blessed(|| self.hash_at(at))
+    }
+
+    pub(super) fn is_covered(&self, at: Ref, target: &Target) -> bool {
+        target.covers(self.key(at), self.annotation(at))
+            && (!matches!(target, Target::Strings(_)) || self.is_flushable(at))
     }
 
     /// Whether an item has tags, and their feeds do not confirm it.
@@ -119,7 +130,7 @@ impl Region {
     pub(super) fn invalidate(&mut self, Invalidation { target, keeps_stale, .. }: &Invalidation, now: UnixMs) {
         debug_assert!(self.undo.is_none(), "an invalidation cannot be undone");
         let (heap, items) = (&mut self.items.heap, self.items.table.len());
-        let candidates = if matches!(target, Target::Prefix(_)) { items } else { heap.annotated };
+        let candidates = if target.is_broad() { items } else { heap.annotated };
         if candidates == 0 {
             return;
         }
@@ -132,11 +143,12 @@ impl Region {
         if let Target::Prefix(prefix) = target {
             self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, prefix));
             heap.derived.iter_mut().for_each(|derived| derived.data.note_invalidation(prefix));
+        } else if let Target::Strings(_) = target {
+            self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, b""));
         }
         let all = &self.items;
         self.watches.signal_all(|key| {
-            all.find(all.heap.hash(key), key)
-                .is_some_and(|Found { at, .. }| target.covers(key, all.heap.annotation(at)))
+            all.find(all.heap.hash(key), key).is_some_and(|Found { at, .. }| all.heap.is_covered(at, target))
         });
         if before >= MARKS_MAX {
             self.sweep(added * (2 * items / MARKS_MAX + 1));

@@ -238,7 +238,9 @@ impl Keyspace {
                 .for_each(|key| self.of_mut(key).invalidate_key(key, invalidation.keeps_stale.then_some(now))),
             Target::Tags(_) => {}
             // These are rare and broad, so client-side caches need not wait for the sweep.
-            Target::Tagged | Target::Prefix(_) => changes::note(database, b"", ChangeKind::Cleared),
+            Target::Tagged | Target::Prefix(_) | Target::Strings(_) => {
+                changes::note(database, b"", ChangeKind::Cleared)
+            }
         }
         for region in self.all_mut() {
             if !matches!(target, Target::Keys(_)) {
@@ -281,7 +283,10 @@ impl Keyspace {
     /// Applies the open invalidations to an item from another partition, which they may not have reached yet.
     pub fn invalidate_arrival(&mut self, key: &[u8], now: UnixMs) {
         let (annotation, database) = (self.annotation(key), self.database());
-        let covering = self.of(key).leases.covering(database, key, Annotation(&annotation), now);
+        let Region { leases, items, .. } = self.of(key);
+        let found = items.find(self.hash(key), key);
+        let covering = leases.covering(database, key, Annotation(&annotation), now);
+        let covering = covering.filter(|it| found.is_none_or(|found| items.heap.is_covered(found.at, &it.target)));
         if let Some(keeps_stale) = covering.map(|invalidation| invalidation.keeps_stale).min() {
             self.of_mut(key).invalidate_key(key, keeps_stale.then_some(now));
         }

@@ -1,4 +1,4 @@
-//! Invalidations of tags and prefixes that a replica has not yet written into its items.
+//! Invalidations of tags, prefixes and strings that a replica has not yet written into its items.
 //!
 //! An invalidation only adds a numbered mark here. It applies to every matching item that was not written since. A
 //! sweep visits all items, gives those the deadline that they have in effect, and then drops the marks that are older
@@ -42,6 +42,8 @@ pub(crate) struct PendingInvalidations {
     tagged: Marks,
     prefixes: HashMap<Box<[u8]>, Marks>,
     prefix_lengths: BTreeSet<usize>,
+    /// For each distinct [`Target::Strings`].
+    strings: Vec<(Target, Marks)>,
     /// By the hash of a key that matched a mark when it was written: the last invalidation before that write.
     exemptions: HashMap<u64, u64>,
     marks: usize,
@@ -79,14 +81,29 @@ impl PendingInvalidations {
                 self.prefix_lengths.insert(prefix.len());
                 mark(marks);
             }
+            Target::Strings(_) => {
+                let known = self.strings.iter().position(|(other, _)| other == target).unwrap_or_else(|| {
+                    self.strings.push((target.clone(), Marks::default()));
+                    self.strings.len() - 1
+                });
+                mark(&mut self.strings[known].1);
+            }
             Target::Keys(_) => {}
         }
     }
 
-    fn matching<'a>(&'a self, key: &'a [u8], annotation: Annotation<'a>) -> impl Iterator<Item = &'a Marks> {
+    /// `is_flushable` says whether the item is a string that is not blessed.
+    fn matching<'a>(
+        &'a self,
+        key: &'a [u8],
+        annotation: Annotation<'a>,
+        is_flushable: impl FnOnce() -> bool,
+    ) -> impl Iterator<Item = &'a Marks> {
+        let strings = if !self.strings.is_empty() && is_flushable() { &self.strings[..] } else { &[] };
+        let strings = strings.iter().filter(move |(target, _)| target.covers(key, annotation)).map(|(_, marks)| marks);
         let prefixes = self.prefix_lengths.range(..=key.len()).filter_map(|length| self.prefixes.get(&key[..*length]));
         let tagged = (self.tagged.count() > 0 && annotation.has_tags()).then_some(&self.tagged);
-        annotation.tags().filter_map(|tag| self.tags.get(&tag)).chain(tagged).chain(prefixes)
+        annotation.tags().filter_map(|tag| self.tags.get(&tag)).chain(tagged).chain(prefixes).chain(strings)
     }
 
     /// How an item was invalidated, if it was: with the time from which its value is stale, if that is kept.
@@ -94,9 +111,10 @@ impl PendingInvalidations {
         &self,
         key: &[u8],
         annotation: Annotation<'_>,
+        is_flushable: impl FnOnce() -> bool,
         hash: impl FnOnce() -> u64,
     ) -> Option<Option<UnixMs>> {
-        let mut matching = self.matching(key, annotation).peekable();
+        let mut matching = self.matching(key, annotation, is_flushable).peekable();
         matching.peek()?;
         let written = self.exemptions.get(&hash()).copied().unwrap_or(0);
         let mut first = None;
@@ -112,7 +130,7 @@ impl PendingInvalidations {
 
     /// The effective metadata of an item, given what its chunk has.
     pub fn apply(&self, key: &[u8], stored: Metadata, is_string: bool, hash: impl FnOnce() -> u64) -> Metadata {
-        match self.verdict(key, stored.annotation(), hash) {
+        match self.verdict(key, stored.annotation(), || is_string && !stored.is_blessed, hash) {
             Some(stale_from) => stored.invalidated(stale_from.filter(|_| is_string)),
             None => stored,
         }
@@ -120,7 +138,7 @@ impl PendingInvalidations {
 
     /// Records that the invalidations so far do not apply to an item with this key and annotation.
     pub(super) fn exempt(&mut self, hash: u64, key: &[u8], annotation: Annotation<'_>) {
-        if self.matching(key, annotation).next().is_some() {
+        if self.matching(key, annotation, || true).next().is_some() {
             self.exemptions.insert(hash, self.last);
         }
     }
@@ -138,12 +156,14 @@ impl PendingInvalidations {
             self.tags.retain(|_, marks| marks.drop_until(swept));
             self.tagged.drop_until(swept);
             self.prefixes.retain(|_, marks| marks.drop_until(swept));
+            self.strings.retain_mut(|(_, marks)| marks.drop_until(swept));
             self.exemptions.retain(|_, written| *written > swept);
             self.tags.shrink_to(2 * self.tags.len());
             self.exemptions.shrink_to(2 * self.exemptions.len());
             self.prefix_lengths = self.prefixes.keys().map(|prefix| prefix.len()).collect();
             self.prefix_bytes = self.prefixes.keys().map(|prefix| prefix.len()).sum();
-            self.marks = self.tags.values().chain(self.prefixes.values()).chain([&self.tagged]).map(Marks::count).sum();
+            let others = self.strings.iter().map(|(_, marks)| marks).chain([&self.tagged]);
+            self.marks = self.tags.values().chain(self.prefixes.values()).chain(others).map(Marks::count).sum();
         }
         self.marks > 0
     }

@@ -1,10 +1,12 @@
 //! What an invalidation applies to.
 
 use super::{Annotation, Tag};
-use crate::HashSeed;
+use crate::{HashSeed, ProtectionRules};
 use larder_base::byte_reader::ByteReader;
+use larder_base::layout::Pattern;
 use larder_base::varint::{put_bytes, put_number};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
@@ -13,6 +15,8 @@ pub enum Target {
     Tagged,
     Prefix(Vec<u8>),
     Keys(BTreeSet<Vec<u8>>),
+    /// The strings that are not blessed, except those whose keys match these patterns. From feature level 6 on.
+    Strings(Option<Arc<ProtectionRules>>),
 }
 
 impl Target {
@@ -31,12 +35,23 @@ impl Target {
         Self::Tags(names.flat_map(|name| [Tag::table(seed, name), Tag::ALL_TABLES, Tag::UNLISTED_TABLES]).collect())
     }
 
+    pub fn strings(except: impl IntoIterator<Item = Pattern>) -> Self {
+        Self::Strings(ProtectionRules::new(except.into_iter().map(|pattern| ("", pattern)).collect()))
+    }
+
+    /// Whether it may cover any key, whatever its annotation.
+    pub fn is_broad(&self) -> bool {
+        matches!(self, Self::Prefix(_) | Self::Strings(_))
+    }
+
+    /// Whether it covers a string with this key and annotation that is not blessed.
     pub(super) fn covers(&self, key: &[u8], annotation: Annotation<'_>) -> bool {
         match self {
             Self::Tags(tags) => annotation.tags().any(|tag| tags.contains(&tag)),
             Self::Tagged => annotation.has_tags(),
             Self::Prefix(prefix) => key.starts_with(prefix),
             Self::Keys(keys) => keys.contains(key),
+            Self::Strings(except) => except.as_ref().is_none_or(|except| except.rule_of(key).is_none()),
         }
     }
 }
@@ -86,6 +101,14 @@ impl Invalidation {
                 put_number(out, keys.len() as u64);
                 keys.iter().for_each(|key| put_bytes(out, key));
             }
+            Target::Strings(except) => {
+                out.push(4);
+                put_number(out, except.as_ref().map_or(0, |except| except.patterns.len() as u64));
+                for pattern in except.iter().flat_map(|except| &except.patterns) {
+                    out.push(pattern.is_prefix.into());
+                    put_bytes(out, &pattern.bytes);
+                }
+            }
         }
     }
 
@@ -96,6 +119,12 @@ impl Invalidation {
             1 => Target::Tagged,
             2 => Target::Prefix(reader.bytes()?.to_vec()),
             3 => Target::Keys(reader.list(|it| it.bytes().map(<[u8]>::to_vec))?),
+            4 => {
+                let pattern =
+                    |it: &mut ByteReader<'_>| Some(Pattern { is_prefix: it.byte()? != 0, bytes: it.bytes()?.to_vec() });
+                let except: Vec<Pattern> = reader.list(pattern)?;
+                Target::strings(except)
+            }
             _ => return None,
         };
         Some(Self { target, keeps_stale: flags & KEEPS_STALE != 0, is_broadcast: flags & BROADCAST != 0 })

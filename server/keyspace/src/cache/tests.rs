@@ -448,3 +448,29 @@ fn shared_values_take_bounded_memory_for_a_bounded_time() {
     keyspace.expire_shared_values(2020);
     assert_eq!(keyspace.memory_bytes(), before);
 }
+
+#[test]
+fn a_flush_of_strings_spares_the_others_also_when_they_arrive_or_lose_their_blessing() {
+    use crate::collections::list::{End, ListMut};
+    let mut keyspace = Keyspace::new(SEED);
+    let list = keyspace.build(crate::collections::CollectionKind::List, |edit| ListMut(edit).push(End::Left, b"job"));
+    keyspace.store_collection(b"list", list, Deadline::Clear, None);
+    let keys = ["list", "blessed", "kept:1", "rewritten", "cached"].map(str::as_bytes);
+    keys[1..].iter().for_each(|key| _ = keyspace.set_string(key, b"v", Deadline::Clear, None));
+    keyspace.set_blessed(b"blessed", true);
+    let (flush, mut encoded) = (removal(Target::strings([larder_base::layout::Pattern::prefix(b"kept:")])), Vec::new());
+    flush.encode(&mut encoded);
+    assert_eq!(Invalidation::read(&mut larder_base::byte_reader::ByteReader::new(&encoded)).as_ref(), Some(&flush));
+
+    keyspace.invalidate(&flush, Some(1), 10);
+    keys[..3].iter().for_each(|key| keyspace.invalidate_arrival(key, 10));
+    keyspace.set_blessed(b"blessed", false);
+    keyspace.set_string(b"rewritten", b"w", Deadline::Clear, None);
+    let (digest, left) = (keyspace.digest(), [true, true, true, true, false]);
+    assert_eq!(keys.map(|key| keyspace.freshness(key, 11) != Freshness::Absent), left);
+    while keyspace.has_pending_invalidations() {
+        keyspace.sweep(100);
+    }
+    assert_eq!(keys.map(|key| keyspace.freshness(key, 11) != Freshness::Absent), left);
+    assert_eq!(keyspace.digest(), digest);
+}

@@ -136,6 +136,8 @@ impl Keyspace {
             return false;
         }
         let (hash, region) = (self.hash(key), self.of_mut(key));
+        // An earlier flush of strings has to spare the item also once it is no longer blessed.
+        region.before_write(hash, key);
         let Some(Found { at, .. }) = region.items.find(hash, key) else { return false };
         region.signal_change(hash, key);
         region.save_pre_image(hash, at, Change::InPlace);
