@@ -60,12 +60,15 @@ impl Log {
 /// Most logs whose numbers a node remembers. Each restart of a peer begins a new one.
 const ORIGINS_MAX: usize = 1024;
 
+/// The ids of entries, by their time and client.
+type Ids = BTreeMap<(u64, String), u64>;
+
 /// The ids that this node has given to the entries of all nodes.
 #[derive(Debug, Default)]
 struct Numbering {
     next: u64,
     /// For each origin, how many of its entries are counted, and the ids of those that it still has.
-    origins: BTreeMap<u64, (u64, BTreeMap<(u64, String), u64>)>,
+    origins: BTreeMap<u64, (u64, Ids)>,
 }
 
 impl Numbering {
