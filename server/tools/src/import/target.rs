@@ -140,7 +140,7 @@ pub(super) fn is_transient(reason: &str) -> bool {
     crate::replies::is_transient(reason) || reason.starts_with("MISCONF")
 }
 
-/// Connects for a bulk load. With the default `pipeline-order`, a source that writes to many queues would outrun it.
+/// Connects for a bulk load. With the default `pipeline-order`, a busy source would outrun it.
 pub(super) async fn connect(server: &Server) -> Result<Connection, Error> {
     let mut connection = server.connect().await?;
     match connection.call(&[&b"CLIENT"[..], b"PIPELINE-ORDER", b"PER-KEY"]).await {
