@@ -136,7 +136,7 @@ fn an_edited_flag_acts_as_config_set_and_status_names_the_other_nodes() {
     wait_for_status(&cluster, &format!("maxmemory differs: 1.0 GiB at {second}; no limit at "));
     wait_until("a node without a limit admits that keys are evicted", LIMIT, || {
         let policies = everywhere(&cluster, "maxmemory-policy");
-        if policies == ["allkeys-lru"; 3] { Ok(()) } else { Err(format!("{policies:?} at {first}, {third}")) }
+        if policies == ["cache-lru"; 3] { Ok(()) } else { Err(format!("{policies:?} at {first}, {third}")) }
     });
     restart(&mut cluster, 2, &["--timeout", "100"]);
     let late = cluster.add();

@@ -38,6 +38,8 @@ mod tests {
     /// The policy after the finish, and whether the finish has stored it.
     fn finished(named: Option<&str>, percents: [u64; 2]) -> (Option<String>, bool) {
         let mut state = MetadataState { level: FeatureLevel::FIFTH, ..MetadataState::default() };
+        let settings = larder_metadata::Settings { partitions: 12, replicas: 3, hash_seed: [1; 16] };
+        state.apply(MetadataCommand::CreateCluster { id: [9; 20], settings }).unwrap();
         state.shared_settings.extend(named.map(|policy| (POLICY.to_owned(), policy.to_owned())));
         let stats = |percent| PeerStats { spared_percent: Some(percent), ..PeerStats::default() };
         let all = [NodeNo(1), NodeNo(2)].into_iter().zip(percents.map(stats)).collect();

@@ -64,7 +64,12 @@ fn run_protected(nodes: usize, policy: &str) -> String {
 
 #[test]
 fn unprotected_jobs_are_lost_and_the_presets_name_their_keys() {
-    conclude(&run_scenario("unprotected", 1, &[]), "");
+    conclude(&run_scenario("unprotected", 1, &["--maxmemory-policy", "allkeys-lru"]), "");
+}
+
+#[test]
+fn all_jobs_run_on_five_nodes_with_nothing_but_a_limit() {
+    conclude(&run_scenario("protected", 5, &[]), "");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Keys that are never evicted: those that match a pattern of `maxmemory-protect`, blessed ones, and those that the
 //! policy `cache-lru` spares.
 //!
-//! Patterns and policies are settings of the node, which only the choice of victims reads. Blessings are replicated state.
+//! Patterns and policies are settings of the node, which only the choice of victims reads. Blessings are replicated
+//! state.
 
 use larder_base::layout::Pattern;
 use std::collections::BTreeSet;
