@@ -35,8 +35,9 @@ fn serve(input: &[u8], read_bytes: usize, limits: Limits) -> (BytesMut, Counts) 
             let decoded = translator.decode(&buffer, limits, &mut batch);
             assert!(translator.missing_bytes() <= 8192, "a value beyond the limits is kept");
             assert!(limits.is_authenticated || batch.iter(&[]).all(|args| &args[0] == b"AUTH"));
-            let flushed = translator.take_flush().filter(|time| *time > 0).map(|_| b"+OK\r\n".to_vec());
-            let mut replies = batch.iter(&[]).map(|args| execute(&mut bench, args)).chain(flushed);
+            let is_flush = |args: Args<'_>| &args[0] == b"FLUSHDB";
+            assert_eq!(translator.take_flush().is_some(), batch.iter(&[]).any(is_flush));
+            let mut replies = batch.iter(&[]).map(|args| execute(&mut bench, args));
             let mut progress = translator.encode(&buffer, &[], &mut counts, &mut out);
             while progress == Progress::Pending {
                 // Like the executor, this may stop within a batch.
