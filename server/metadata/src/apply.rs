@@ -70,17 +70,14 @@ impl MetadataState {
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
                 let loss_possible = may_lack && !saved || lossy;
-                let record = &mut self.partitions[usize::from(partition)];
-                record.note_start(loss_possible, holders, sound_progress);
-                let drops_tagged = loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS;
-                record.last_loss = drops_tagged.then_some(generation).or(record.last_loss);
-                Ok(Applied::GenerationStarted { loss_possible })
+                self.partitions[usize::from(partition)].note_start(loss_possible, holders, sound_progress);
+                Ok(self.note_generation(partition, generation, loss_possible))
             }
             C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),
             C::Stopped { node } => self.note_stopped(node),
             C::SkipInvalidation { partitions } => self.skip_invalidation(&partitions),
-            C::SetDelayedFlush(flush) => self.set_delayed_flush(flush),
-            C::EndDelayedFlush(flush) => self.end_delayed_flush(flush),
+            C::SetDelayedFlush(flush) => super::flushes::set(self, flush),
+            C::EndDelayedFlush(flush) => super::flushes::end(self, flush),
             C::AcknowledgeLosses { count } => self.acknowledge_losses(count),
             C::Resumed { no, incarnation } => self.note_resumed(no, incarnation),
             C::AcquireStop { replica, unavailable } => self.acquire_stop(replica, &unavailable),
@@ -100,6 +97,14 @@ impl MetadataState {
             C::ChangeUsers(change) => self.change_users(change, Origin::Command),
             C::RenewReplicas { number, over, lost } => self.renew_replicas(number, &over, &lost),
         }
+    }
+
+    /// Records that a new generation has to drop its tagged items, if it may have lost invalidations.
+    fn note_generation(&mut self, partition: u16, generation: u32, loss_possible: bool) -> Applied {
+        if loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS {
+            self.partitions[usize::from(partition)].last_loss = Some(generation);
+        }
+        Applied::GenerationStarted { loss_possible }
     }
 
     fn create(&mut self, id: ClusterId, settings: Settings) -> MetadataResponse {

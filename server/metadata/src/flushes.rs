@@ -12,15 +12,13 @@ pub struct DelayedFlush {
     pub due_ms: UnixMs,
 }
 
-impl MetadataState {
-    pub(super) fn set_delayed_flush(&mut self, flush: Option<DelayedFlush>) -> MetadataResponse {
-        self.require(FeatureLevel::STRING_FLUSHES)?;
-        self.delayed_flush = flush;
-        Ok(Applied::Done)
-    }
+pub(super) fn set(state: &mut MetadataState, flush: Option<DelayedFlush>) -> MetadataResponse {
+    state.require(FeatureLevel::STRING_FLUSHES)?;
+    state.delayed_flush = flush;
+    Ok(Applied::Done)
+}
 
-    /// Forgets a flush that has run, unless another one has replaced it meanwhile.
-    pub(super) fn end_delayed_flush(&mut self, flush: DelayedFlush) -> MetadataResponse {
-        self.set_delayed_flush(self.delayed_flush.filter(|known| *known != flush))
-    }
+/// Forgets a flush that has run, unless another one has replaced it meanwhile.
+pub(super) fn end(state: &mut MetadataState, flush: DelayedFlush) -> MetadataResponse {
+    set(state, state.delayed_flush.filter(|known| *known != flush))
 }

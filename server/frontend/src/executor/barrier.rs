@@ -129,7 +129,8 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         if is_flush(entry.spec)
-            && let Some(result) = Box::pin(self.flush_all(out)).await
+            && let Some(exptime) = self.flush_all_exptime.take()
+            && let Some(result) = Box::pin(super::flush_all::run(&mut self.runner, exptime, out)).await
         {
             return result;
         }

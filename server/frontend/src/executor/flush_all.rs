@@ -1,6 +1,6 @@
 //! memcached's `flush_all`. It is admitted and counted as FLUSHDB, and removes only cached strings.
 
-use super::ClientExecutor;
+use super::runner::Runner;
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
@@ -11,29 +11,22 @@ use larder_protocol::ReplyBuffer;
 /// A greater delay is a Unix time.
 const RELATIVE_SECONDS_MAX: u64 = 30 * 24 * 3600;
 
-impl ClientExecutor {
-    /// Makes the next FLUSHDB a `flush_all` with this expiry time, of which 0 is now.
-    pub fn expect_flush_all(&mut self, exptime: u64) {
-        self.flush_all_exptime = Some(exptime);
+/// Runs a FLUSHDB that stands for a `flush_all` with this expiry time. `None` if it has to run as it is.
+pub(super) async fn run(runner: &mut Runner, exptime: u64, out: &mut ReplyBuffer) -> Option<Result<(), Rejection>> {
+    let dispatcher = &runner.dispatcher;
+    if dispatcher.node.level() < FeatureLevel::STRING_FLUSHES {
+        let refusal = "ERR flush_all takes a delay once the upgrade is finished (larder upgrade --finish)";
+        return (exptime > 0).then(|| out.error(refusal)).map(Ok);
     }
-
-    /// Runs the FLUSHDB in turn if it stands for a `flush_all`. `None` if it has to run as it is.
-    pub(super) async fn flush_all(&mut self, out: &mut ReplyBuffer) -> Option<Result<(), Rejection>> {
-        let (exptime, dispatcher) = (self.flush_all_exptime.take()?, &self.runner.dispatcher);
-        if dispatcher.node.level() < FeatureLevel::STRING_FLUSHES {
-            let refusal = "ERR flush_all takes a delay once the upgrade is finished (larder upgrade --finish)";
-            return (exptime > 0).then(|| out.error(refusal)).map(Ok);
-        }
-        self.runner.recorder.stop();
-        (0..self.runner.cached.map.partition_count()).for_each(|id| self.runner.written.mark(PartitionId(id)));
-        let sender = Sender { options: self.runner.options(), client: self.runner.client_id };
-        match dispatcher.cache.flush_all(sender, due_ms(exptime, dispatcher.env.unix_ms())).await {
-            Ok(()) => out.ok(),
-            Err(StepFailure::Refused(reply)) => out.raw(&reply),
-            Err(StepFailure::Failed(failure)) => return Some(Err(dispatcher.router.rejection(failure, 0))),
-        }
-        Some(Ok(()))
+    runner.recorder.stop();
+    (0..runner.cached.map.partition_count()).for_each(|id| runner.written.mark(PartitionId(id)));
+    let sender = Sender { options: runner.options(), client: runner.client_id };
+    match dispatcher.cache.flush_all(sender, due_ms(exptime, dispatcher.env.unix_ms())).await {
+        Ok(()) => out.ok(),
+        Err(StepFailure::Refused(reply)) => out.raw(&reply),
+        Err(StepFailure::Failed(failure)) => return Some(Err(dispatcher.router.rejection(failure, 0))),
     }
+    Some(Ok(()))
 }
 
 fn due_ms(exptime: u64, now_ms: UnixMs) -> Option<UnixMs> {

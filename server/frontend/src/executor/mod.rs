@@ -211,6 +211,11 @@ impl ClientExecutor {
         self.continues_pipeline = continues;
     }
 
+    /// Makes the next FLUSHDB a `flush_all` with this expiry time, of which 0 is now.
+    pub fn expect_flush_all(&mut self, exptime: u64) {
+        self.flush_all_exptime = Some(exptime);
+    }
+
     /// The boot time at which the last batch began, or ended its last wait.
     pub fn last_boot_ns(&self) -> u64 {
         self.runner.cached.now.boot_ns

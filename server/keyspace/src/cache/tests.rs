@@ -453,10 +453,10 @@ fn shared_values_take_bounded_memory_for_a_bounded_time() {
 fn a_flush_of_strings_spares_the_others_also_when_they_arrive_or_lose_their_blessing() {
     use crate::collections::list::{End, ListMut};
     let mut keyspace = Keyspace::new(SEED);
-    let list = keyspace.build(crate::collections::CollectionKind::List, |edit| ListMut(edit).push(End::Left, b"job"));
+    let list = keyspace.build(CollectionKind::List, |edit| ListMut(edit).push(End::Left, b"job"));
     keyspace.store_collection(b"list", list, Deadline::Clear, None);
     let keys = ["list", "blessed", "kept:1", "rewritten", "cached"].map(str::as_bytes);
-    keys[1..].iter().for_each(|key| _ = keyspace.set_string(key, b"v", Deadline::Clear, None));
+    keys[1..].iter().for_each(|key| keyspace.set_string(key, b"v", Deadline::Clear, None));
     keyspace.set_blessed(b"blessed", true);
     let (flush, mut encoded) = (removal(Target::strings([larder_base::layout::Pattern::prefix(b"kept:")])), Vec::new());
     flush.encode(&mut encoded);

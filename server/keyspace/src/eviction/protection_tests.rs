@@ -180,7 +180,7 @@ fn a_few_victims_are_found_among_many_pages_and_all_after_the_pattern_has_gone()
 fn a_spared_list_is_a_victim_once_it_has_a_deadline_is_a_string_or_the_policy_has_changed() {
     let changes: [fn(&mut Keyspace); 3] = [
         |keyspace| assert!(keyspace.set_deadline(b"jobs", Some(9))),
-        |keyspace| _ = keyspace.set_string(b"jobs", b"12345", Deadline::Clear, None),
+        |keyspace| keyspace.set_string(b"jobs", b"12345", Deadline::Clear, None),
         |keyspace| configure(keyspace, EvictionPolicy::AllKeysLru, b""),
     ];
     for change in changes {
