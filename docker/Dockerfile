@@ -1,5 +1,5 @@
 # Larder in a small image: docker build -f docker/Dockerfile -t larder .
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev redis-tools \
     && rm -rf /var/lib/apt/lists/* \

@@ -122,7 +122,7 @@ pub(super) fn measure(situation: Situation, length: Duration) -> Result<Row> {
     follow.wait_log("following the publication");
     postgres.wait_confirmed();
     // The lag of a stopped feed grows for the whole run.
-    let _running = Some(follow).filter(|_| situation != Situation::LaggingFeed);
+    let _running = (situation != Situation::LaggingFeed).then_some(follow);
     let source = Source::parse(&url, |name| (name == "PGPASSWORD").then(|| Postgres::PASSWORD.into()))?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (writer, mut clients) = (Connection::open(&source, &[]).await?, Vec::new());

@@ -109,7 +109,8 @@ pub async fn during_merge(cluster: &Arc<Cluster>) {
         return;
     }
     let homes = cluster.metadata.latest_state().partitions[0].target.clone();
-    let sound = Some(homes[below(homes.len() as u64) as usize]).filter(|_| homes.len() >= 3 && chance(850));
+    let home = homes[below(homes.len() as u64) as usize];
+    let sound = (homes.len() >= 3 && chance(850)).then_some(home);
     let nodes = cluster.network.nodes().into_iter().map(|node| (node.member.me.node, node.pid));
     let nodes = nodes.filter(|(no, _)| Some(*no) != sound).collect();
     let value = STATE.with_borrow_mut(|state| {

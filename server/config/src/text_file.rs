@@ -54,10 +54,10 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, &'static str> {
 
 /// Recognises UTF-16 by its mark, or else by its zero bytes: most characters of a configuration file have exactly one.
 fn is_utf_16(bytes: &[u8]) -> bool {
-    let units = bytes.chunks_exact(2);
+    let (units, _) = bytes.as_chunks::<2>();
     let halves = units.len() / 2;
     UTF_16_MARKS.iter().any(|mark| bytes.starts_with(mark))
-        || units.filter(|unit| (unit[0] == 0) != (unit[1] == 0)).count() > halves
+        || units.iter().filter(|unit| (unit[0] == 0) != (unit[1] == 0)).count() > halves
 }
 
 /// Extends a permission error with the file's owner, the user of this process, and the remedy.

@@ -67,7 +67,7 @@ pub struct EncodedBatch {
     pub reply_bytes_max: Option<NonZeroU32>,
     /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
     /// batch.
-    pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
+    pub keys: SmallVec<Option<(Slot, u64)>, 4>,
 }
 
 impl EncodedBatch {

@@ -54,7 +54,11 @@ mod tests {
         for progress in [LeaderPosition::At { term: 7, index: u64::MAX }, LeaderPosition::Unsettled] {
             assert_eq!(LeaderPosition::read(&progress.reply()), Some(progress));
         }
-        let ok = Replies { bytes: Bytes::from_static(b"+OK\r\n"), ends: smallvec::smallvec![5], ..Replies::default() };
+        let ok = Replies {
+            bytes: Bytes::from_static(b"+OK\r\n"),
+            ends: smallvec::SmallVec::from([5]),
+            ..Replies::default()
+        };
         assert_eq!(LeaderPosition::read(&ok), None, "it is no position");
     }
 }

@@ -210,7 +210,7 @@ impl<'a> Search<'a> {
             }
             Self::Classes { length, words, places } => {
                 // One bit for each prefix of the segment that the text read so far ends with.
-                let mut matched: SmallVec<[u64; 1]> = SmallVec::from_elem(0, *words);
+                let mut matched: SmallVec<u64, 1> = smallvec::from_elem(0, *words);
                 text.iter().position(|byte| {
                     let mut carry = 1;
                     for (word, places) in matched.iter_mut().zip(&places[usize::from(*byte) * words..]) {

@@ -154,7 +154,7 @@ impl Subscriptions {
         let matching = patterns
             .iter()
             .filter(|(pattern, _)| message.topic == Topic::Channel && glob::matches(pattern, message.channel));
-        let matching: SmallVec<[_; 4]> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
+        let matching: SmallVec<_, 4> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
         let gets = |client: &&Arc<Client>| {
             let follows = |key: KeySlot| {
                 key.is_here[usize::from(client.uses_replica_port())] || client.open_inbox().follows(key.slot)

@@ -253,7 +253,7 @@ impl Branch {
                 (page.text, page.child) = ([&page.text[..], value].concat().into(), None);
             }
             _ => {
-                let steps: smallvec::SmallVec<[Step<'_>; 8]> = [step].iter().chain(inner).copied().collect();
+                let steps: smallvec::SmallVec<Step<'_>, 8> = [step].iter().chain(inner).copied().collect();
                 page.text = Run { text: &page.text, is_object }.edited(&[], &steps, operation).into();
             }
         });

@@ -57,13 +57,13 @@ impl<'a> Change<'a> {
     }
 
     /// The steps from the array around the root.
-    pub(crate) fn steps(&self) -> SmallVec<[Step<'_>; 8]> {
+    pub(crate) fn steps(&self) -> SmallVec<Step<'_>, 8> {
         [Step::Index(0)].into_iter().chain(self.at.steps()).collect()
     }
 
     /// The change that will undo this one, given the document before it.
     pub fn inverse(&self, root: Value<'_>) -> Change<'static> {
-        let steps: SmallVec<[Step<'_>; 8]> = self.at.steps().collect();
+        let steps: SmallVec<Step<'_>, 8> = self.at.steps().collect();
         let Some((&step, outer)) = steps.split_last() else {
             return Change::replace(Location::default(), root.text().into_owned());
         };

@@ -19,16 +19,16 @@ pub(crate) enum Step<'a> {
 /// The steps from the root to a value. In their order, a value comes before those inside it, and the elements of an
 /// array ascend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Location(SmallVec<[u8; 16]>);
+pub struct Location(SmallVec<u8, 16>);
 
 impl Location {
     pub(crate) fn push(&mut self, step: Step<'_>) {
         match step {
             Step::Index(index) => {
                 self.0.push(INDEX);
-                self.0.extend_from_slice(&(index as u32).to_be_bytes());
+                self.0.extend_from_slice_copy(&(index as u32).to_be_bytes());
             }
-            Step::Key(key) => self.0.extend_from_slice(key),
+            Step::Key(key) => self.0.extend_from_slice_copy(key),
             Step::End => self.0.push(END),
         }
     }

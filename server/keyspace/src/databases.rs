@@ -173,7 +173,7 @@ impl Region {
             return;
         }
         let selected = self.database;
-        let others: SmallVec<[DatabaseNo; 16]> = self.others.list.iter().map(|(number, _)| *number).collect();
+        let others: SmallVec<DatabaseNo, 16> = self.others.list.iter().map(|(number, _)| *number).collect();
         for database in others {
             self.select(database);
             visit(self);
@@ -375,7 +375,7 @@ impl Region {
     ) {
         let selected = self.database;
         let wanted = self.all_items().filter(|(database, _)| self.policies.has(group, *database));
-        let mut databases: Vec<(DatabaseNo, usize, SmallVec<[Ref; 16]>)> =
+        let mut databases: Vec<(DatabaseNo, usize, SmallVec<Ref, 16>)> =
             wanted.map(|(database, items)| (database, items.evictable_estimate(), SmallVec::new())).collect();
         loop {
             let total: usize = databases.iter().map(|(_, left, _)| left).sum();
@@ -425,7 +425,7 @@ impl Region {
     }
 
     /// The databases whose snapshot readers have more data, each with the size of its backlog.
-    pub(super) fn unread_snapshots(&self) -> SmallVec<[(DatabaseNo, usize); 16]> {
+    pub(super) fn unread_snapshots(&self) -> SmallVec<(DatabaseNo, usize), 16> {
         let others = self.others.list.iter().map(|(number, database)| (*number, &database.snapshot_reader));
         let all = std::iter::once((self.database, &self.snapshot_reader)).chain(others);
         let snapshot_readers = all.filter_map(|(number, snapshot_reader)| Some((number, snapshot_reader.as_deref()?)));

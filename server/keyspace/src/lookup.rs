@@ -37,7 +37,7 @@ pub struct PendingRead {
 /// What the lookups of one reader leave behind.
 #[derive(Default)]
 pub struct SharedLookups {
-    pub reads: SmallVec<[PendingRead; 4]>,
+    pub reads: SmallVec<PendingRead, 4>,
     /// Set by a lookup that would have to change the keyspace. It reports a miss, so its command must run again.
     pub needs_exclusive: bool,
 }

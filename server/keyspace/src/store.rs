@@ -387,7 +387,7 @@ impl Region {
     pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
         const VISITED_MAX: usize = 1024;
         let start = mix(seed);
-        let mut window: SmallVec<[Ref; Self::RANDOM_WINDOW]> = SmallVec::new();
+        let mut window: SmallVec<Ref, { Self::RANDOM_WINDOW }> = SmallVec::new();
         let mut visited = 0;
         let mut visit = |at: Ref| {
             visited += 1;

@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -68,36 +68,36 @@ fn failure() -> io::Error {
 }
 
 impl Platter {
-    fn operate(&mut self) -> Result<(), io::Error> {
+    fn operate(&mut self) -> Result<(), BackendError> {
         self.left = self.left.checked_sub(1).ok_or_else(failure)?;
         Ok(())
     }
 }
 
 impl StorageBackend for FailingDisk {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().cached.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let platter = self.0.lock();
         let from = offset as usize;
         out.copy_from_slice(platter.cached.get(from..from + out.len()).ok_or_else(failure)?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut platter = self.0.lock();
         platter.operate()?;
         if platter.full == Full::AtOnce {
-            return Err(full());
+            return Err(full().into());
         }
         platter.cached.resize(len as usize, 0);
         platter.unsynced.push(Unsynced::Length(len as usize));
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut platter = self.0.lock();
         platter.operate()?;
         let is_full = platter.full != Full::No;
@@ -108,14 +108,14 @@ impl StorageBackend for FailingDisk {
                 Unsynced::Write { offset, data } => platter.synced[offset..offset + data.len()].copy_from_slice(&data),
             }
         }
-        if is_full { Err(full()) } else { Ok(()) }
+        if is_full { Err(full().into()) } else { Ok(()) }
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut platter = self.0.lock();
         platter.operate()?;
         if platter.full == Full::AtOnce {
-            return Err(full());
+            return Err(full().into());
         }
         let from = offset as usize;
         platter.cached.get_mut(from..from + data.len()).ok_or_else(failure)?.copy_from_slice(data);

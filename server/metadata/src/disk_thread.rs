@@ -130,7 +130,7 @@ pub(super) fn to_io(error: redb::Error) -> io::Error {
 /// Rewrites a whole file with its current contents.
 pub(super) fn rewrite_file(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let storage = FileBackend::new(file.try_clone()?).map_err(io::Error::other)?;
+    let storage = FileBackend::new(file.try_clone()?);
     rewrite_storage(&storage, |offset, length| is_hole(&file, offset, length))
 }
 
@@ -147,7 +147,7 @@ pub(super) fn rewrite_storage(storage: &impl StorageBackend, is_hole: impl Fn(u6
             storage.write(offset, block)?;
         }
     }
-    storage.sync_data()
+    Ok(storage.sync_data()?)
 }
 
 fn is_hole(file: &File, offset: u64, length: usize) -> bool {

@@ -7,7 +7,7 @@ use larder_json::{Kind, Value};
 use larder_keyspace::ValueRef;
 use larder_keyspace::collections::hash::HashRef;
 use larder_keyspace::collections::listpack::Element;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::borrow::Cow;
 
 const BAD_NUMBER: &str = "Invalid numeric value";
@@ -26,11 +26,11 @@ pub enum Document<'a> {
 pub enum Values<'a> {
     Missing,
     /// TAG or TEXT values, as they are stored.
-    Texts(SmallVec<[Cow<'a, [u8]>; 1]>),
+    Texts(SmallVec<Cow<'a, [u8]>, 1>),
     /// Never NaN. A GEO field has a longitude and a latitude for each point.
-    Numbers(SmallVec<[f64; 2]>),
+    Numbers(SmallVec<f64, 2>),
     /// Blobs of the right length, whose elements need not be finite.
-    Vectors(SmallVec<[Cow<'a, [u8]>; 1]>),
+    Vectors(SmallVec<Cow<'a, [u8]>, 1>),
 }
 
 impl<'a> Document<'a> {
@@ -61,16 +61,16 @@ impl<'a> Document<'a> {
 fn of_hash<'a>(element: Element<'a>, field: &Field) -> Result<Values<'a>, &'static str> {
     let bytes = match (element, &field.kind) {
         (Element::Bytes(bytes), _) => Cow::Borrowed(bytes),
-        (Element::Integer(number), FieldKind::Numeric) => return Ok(Values::Numbers(smallvec![number as f64])),
+        (Element::Integer(number), FieldKind::Numeric) => return Ok(Values::Numbers(SmallVec::from([number as f64]))),
         (Element::Integer(_), _) => Cow::Owned(element.to_vec()),
     };
     Ok(match &field.kind {
-        FieldKind::Tag { .. } | FieldKind::Text { .. } => Values::Texts(smallvec![bytes]),
-        FieldKind::Vector(spec) if bytes.len() == spec.blob_bytes() => Values::Vectors(smallvec![bytes]),
+        FieldKind::Tag { .. } | FieldKind::Text { .. } => Values::Texts(SmallVec::from([bytes])),
+        FieldKind::Vector(spec) if bytes.len() == spec.blob_bytes() => Values::Vectors(SmallVec::from([bytes])),
         FieldKind::Vector(_) => return Err(BAD_VECTOR),
         // A hash has no null, so object mappers store the empty string instead.
         FieldKind::Numeric | FieldKind::Geo if bytes.is_empty() => Values::Missing,
-        FieldKind::Numeric => Values::Numbers(smallvec![text::number(&bytes).ok_or(BAD_NUMBER)?]),
+        FieldKind::Numeric => Values::Numbers(SmallVec::from([text::number(&bytes).ok_or(BAD_NUMBER)?])),
         FieldKind::Geo => Values::Numbers(point(&bytes).ok_or(BAD_POINT)?.into()),
     })
 }

@@ -159,7 +159,7 @@ mod tests {
         assert!(reader.is_at_end());
         let replies = Replies {
             bytes: bytes::Bytes::from_static(b":0\r\n:12\r\n"),
-            ends: smallvec::smallvec![4, 9],
+            ends: smallvec::SmallVec::from([4, 9]),
             ..Replies::default()
         };
         assert_eq!(keys_of(&replies), Some(BTreeMap::from([(DatabaseNo(0), 0), (DatabaseNo(1), 12)])));

@@ -101,7 +101,7 @@ fn bound_compression(node: &Node) {
 /// Samples until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
     let (mut huge_pages, mut freed) = (false, FreedMemory::default());
-    for round in 0u64.. {
+    for round in 0..=u64::MAX {
         if round == STARTUP_ROUNDS {
             tokio::task::spawn_blocking(larder_keyspace::release_program_pages);
         }

@@ -33,7 +33,7 @@ impl SeveralSlots {
     /// Counts a command. `keys` gives its database and some of its keys, if this one becomes the example.
     pub fn add<'a>(&self, now_ns: u64, command: &str, keys: impl FnOnce() -> (u16, Vec<&'a [u8]>)) {
         let hour = now_ns / HOUR_NS;
-        let _ = self.hours[(hour % HOURS) as usize].fetch_update(Relaxed, Relaxed, |counter| {
+        let _ = self.hours[(hour % HOURS) as usize].try_update(Relaxed, Relaxed, |counter| {
             Some(if counter >> COUNT_BITS == hour { counter + 1 } else { hour << COUNT_BITS | 1 })
         });
         self.example.offer(now_ns, || {

@@ -134,7 +134,7 @@ impl Histogram {
     pub fn correct(&self, ns: u64) {
         // Other threads correct and reset, too, so a count must never be taken below zero.
         let mut counts = self.0.here().0.iter();
-        counts.any(|count| count.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok());
+        counts.any(|count| count.try_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok());
         self.add(ns, 1);
     }
 

@@ -113,7 +113,7 @@ impl Discovery {
     /// is the metadata leader by now, there is no other way to learn of them.
     pub async fn poll_peers(self: Arc<Self>) {
         let body: Bytes = serde_json::to_vec(&ControlRequest::Returned(self.place.clone())).unwrap_or_default().into();
-        for turn in 0.. {
+        for turn in 0..=usize::MAX {
             clock::next_timer_tick(POLL_PERIOD).await;
             let peers = self.peers.connected();
             if peers.is_empty() {

@@ -364,7 +364,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         (self.cores[0])(Box::pin(async move { replicas.announce_leaders(hint).await }));
         let replicas = Arc::clone(self);
         (self.cores[0])(Box::pin(async move {
-            for turn in 0u64.. {
+            for turn in 0..=u64::MAX {
                 RT::sleep((replicas.host.env.until_relaxed_tick)(MAINTENANCE_PERIOD / 4)).await;
                 let groups = replicas.groups();
                 for group in &groups {

@@ -259,7 +259,7 @@ fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
         0 => {
             let count = reader.count(4)?;
             let ends = reader.0[..4 * count].as_chunks().0.iter().map(|end| u32::from_le_bytes(*end));
-            let ends: smallvec::SmallVec<[u32; 4]> = ends.collect();
+            let ends: smallvec::SmallVec<u32, 4> = ends.collect();
             reader.0.advance(4 * count);
             let bytes = reader.bytes()?;
             if !ends.is_sorted() || ends.last().is_some_and(|end| *end as usize > bytes.len()) {
@@ -322,7 +322,7 @@ mod tests {
         assert_eq!((back.kind, back.client, back.reply_bytes_max), (ForwardKind::Run, ClientId(2), reply_bytes_max));
         let replies = Replies {
             bytes: Bytes::from_static(b"+OK\r\n:1\r\n"),
-            ends: smallvec::smallvec![5, 9],
+            ends: smallvec::SmallVec::from([5, 9]),
             ..Replies::default()
         };
         let SubBatchOutcome::Applied(back) = decode_outcome(encode_outcome(&SubBatchOutcome::Applied(replies))) else {

@@ -437,7 +437,7 @@ impl Routes {
     pub fn observe_leader(&self, partition: PartitionId, term: u32, node: Option<NodeNo>) -> bool {
         let Some(leader) = self.leaders.get(partition.index()) else { return false };
         let hint = u64::from(term) << 32 | u64::from(node.map_or(0, |node| node.0));
-        let updated = leader.hint.fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| {
+        let updated = leader.hint.try_update(Ordering::AcqRel, Ordering::Acquire, |old| {
             let newer = (old >> 32) as u32 <= term && (node.is_some() || (old >> 32) as u32 == term);
             (newer && old != hint).then_some(hint)
         });

@@ -193,7 +193,7 @@ fn add(
         }
         None => Some(parameters.ok_or(NOT_FOUND)?.create(context)?),
     };
-    let (mut added, mut failure) = (smallvec::SmallVec::<[bool; 16]>::new(), None);
+    let (mut added, mut failure) = (smallvec::SmallVec::<bool, 16>::new(), None);
     context.edit_bloom(&args[1], OrCreate::Yes, |filter| {
         new.into_iter().for_each(|new| filter.fill(new));
         failure = items.iter().try_for_each(|item| add_one(filter, item, maxmemory).map(|it| added.push(it))).err();

@@ -138,7 +138,7 @@ impl<'a> Value<'a> {
                 }
             }),
             Self::Hash(pairs) => context.build_hash(|hash| {
-                for pair in pairs.chunks_exact(2) {
+                for pair in pairs.as_chunks::<2>().0 {
                     hash.set(&pair[0], &pair[1]);
                 }
             }),

@@ -37,9 +37,9 @@ impl<'a> CanonicalValue<'a> {
             Value::String(bytes) => hyperloglog_registers(&bytes).map_or(Self::String(bytes), Self::HyperLogLog),
             Value::List(elements) => Self::List(elements),
             Value::Set(members) => Self::Set(sorted(members)),
-            Value::Hash(pairs) => {
-                Self::Hash(sorted(pairs.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone(), None)).collect()))
-            }
+            Value::Hash(pairs) => Self::Hash(sorted(
+                pairs.as_chunks::<2>().0.iter().map(|pair| (pair[0].clone(), pair[1].clone(), None)).collect(),
+            )),
             Value::TimedHash(fields) => Self::Hash(sorted(fields)),
             // Adding 0 turns -0 into 0, as a listpack may.
             Value::SortedSet(pairs) => Self::SortedSet(sorted(

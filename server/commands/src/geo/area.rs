@@ -116,7 +116,7 @@ impl Area {
     }
 
     /// The cells to search, in Redis's order.
-    pub(super) fn cells(&self) -> SmallVec<[Cell; 9]> {
+    pub(super) fn cells(&self) -> SmallVec<Cell, 9> {
         /// The middle cell and its neighbours, as columns to the east and rows to the north.
         const AROUND: [(i64, i64); 9] = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
         let (low, high) = self.corners();
@@ -141,7 +141,7 @@ impl Area {
                     || east < 0 && columns.min < low.longitude
                     || east > 0 && columns.max > high.longitude)
         };
-        let mut cells: SmallVec<[Cell; 9]> = SmallVec::new();
+        let mut cells: SmallVec<Cell, 9> = SmallVec::new();
         for (east, north) in AROUND {
             let cell = centre.moved(east, north);
             // In a coarse grid several neighbours are the same cell, one right after another. None equals the middle

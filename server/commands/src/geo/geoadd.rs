@@ -42,7 +42,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     if places.is_empty() || !places.len().is_multiple_of(3) || (options.if_absent && options.if_present) {
         return Err(CommandError::Syntax);
     }
-    let mut scores: SmallVec<[f64; 4]> = SmallVec::new();
+    let mut scores: SmallVec<f64, 4> = SmallVec::new();
     for at in (0..places.len()).step_by(3) {
         let place = arguments::place(&places[at], &places[at + 1])?;
         scores.push(Cell::of(place, STEPS_MAX).bits() as f64);

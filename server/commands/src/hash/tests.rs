@@ -205,7 +205,7 @@ impl Harness {
             assert_eq!(copy.run(&format!("EXISTS {key}")), format!(":{}|", usize::from(!fields.is_empty())));
             let shown = copy.run(&format!("HGETALL {key}"));
             let words: Vec<&str> = shown.split('|').skip(2).step_by(2).collect();
-            let pairs: BTreeMap<&str, &str> = words.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+            let pairs: BTreeMap<&str, &str> = words.as_chunks::<2>().0.iter().map(|pair| (pair[0], pair[1])).collect();
             let expected = fields.iter().map(|(field, (value, _))| (field.as_str(), value.as_str())).collect();
             assert_eq!(pairs, expected, "{key}");
             for (field, (value, deadline)) in &fields {

@@ -50,7 +50,7 @@ fn plan(value: &[u8], observed: &[Observation], sparse_bytes: u32) -> Result<Pla
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let key = &args[1];
-    let observed: SmallVec<[Observation; 8]> = args.iter().skip(2).map(Observation::of).collect();
+    let observed: SmallVec<Observation, 8> = args.iter().skip(2).map(Observation::of).collect();
     let sparse_bytes = context.keyspace.limits().sparse_bytes;
     let plan = context.string_for_write(key, |value| plan(value, &observed, sparse_bytes))?;
     let changed = match plan.transpose()? {

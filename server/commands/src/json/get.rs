@@ -49,7 +49,7 @@ pub static RESP: CommandSpec = CommandSpec {
 #[derive(Default)]
 pub(super) struct Options<'a> {
     /// At least one.
-    pub paths: SmallVec<[&'a [u8]; 2]>,
+    pub paths: SmallVec<&'a [u8], 2>,
     pub layout: Format<'a>,
     pub format: Option<ReplyFormat>,
 }
@@ -129,7 +129,7 @@ fn get(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         reply.null();
         return Ok(());
     };
-    let queries = paths.iter().map(|path| Query::new(level, Some(path))).collect::<Result<SmallVec<[_; 2]>, _>>()?;
+    let queries = paths.iter().map(|path| Query::new(level, Some(path))).collect::<Result<SmallVec<_, 2>, _>>()?;
     let bytes_max = text.excess_max.saturating_add(root.text_bytes());
     if let Some(format @ (ReplyFormat::Expand1 | ReplyFormat::Expand)) = format
         && reply.version() == ProtocolVersion::Resp3

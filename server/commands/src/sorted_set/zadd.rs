@@ -127,7 +127,7 @@ fn add(
     pairs: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
-    let scores = pairs.iter().step_by(2).map(score::score).collect::<Result<smallvec::SmallVec<[f64; 4]>, _>>()?;
+    let scores = pairs.iter().step_by(2).map(score::score).collect::<Result<smallvec::SmallVec<f64, 4>, _>>()?;
     add_members(options, context, key, &scores, pairs.iter().skip(1).step_by(2), reply)
 }
 

@@ -100,10 +100,10 @@ pub(super) fn end(argument: &[u8]) -> Result<StreamId, CommandError> {
 
 /// Replies with an id.
 pub(super) fn reply_id(reply: &mut ReplyBuffer, id: StreamId) {
-    let mut text = smallvec::SmallVec::<[u8; 41]>::new();
-    text.extend_from_slice(itoa::Buffer::new().format(id.ms).as_bytes());
+    let mut text = smallvec::SmallVec::<u8, 41>::new();
+    text.extend_from_slice_copy(itoa::Buffer::new().format(id.ms).as_bytes());
     text.push(b'-');
-    text.extend_from_slice(itoa::Buffer::new().format(id.sequence).as_bytes());
+    text.extend_from_slice_copy(itoa::Buffer::new().format(id.sequence).as_bytes());
     reply.bulk(&text);
 }
 

@@ -82,7 +82,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     if options.id == NewId::Given(StreamId::MIN) {
         return Err(ZERO);
     }
-    let mut pairs = SmallVec::<[(&[u8], &[u8]); 8]>::new();
+    let mut pairs = SmallVec::<(&[u8], &[u8]), 8>::new();
     let mut words = words.iter();
     while let (Some(field), Some(value)) = (words.next(), words.next()) {
         pairs.push((field, value));

@@ -23,7 +23,7 @@ pub struct Answer {
 }
 
 /// A step on one key, with its numeric arguments.
-type Step<'a> = (&'a [u8], smallvec::SmallVec<[u64; 3]>);
+type Step<'a> = (&'a [u8], smallvec::SmallVec<u64, 3>);
 
 /// What a client asks for at each key.
 #[derive(Clone, Copy)]
@@ -61,7 +61,7 @@ impl CacheSteps {
         let mut batches = BTreeMap::<_, (BytesMut, Vec<usize>)>::new();
         for (at, (key, numbers)) in steps.iter().enumerate() {
             let (bytes, positions) = batches.entry(map.partition_of(key)).or_default();
-            let numbers: smallvec::SmallVec<[[u8; 8]; 3]> = numbers.iter().map(|it| it.to_le_bytes()).collect();
+            let numbers: smallvec::SmallVec<[u8; 8], 3> = numbers.iter().map(|it| it.to_le_bytes()).collect();
             encoded_batch::encode_words(
                 bytes,
                 spec,

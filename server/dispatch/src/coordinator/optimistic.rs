@@ -33,7 +33,7 @@ pub struct Backoff {
 
 impl Backoff {
     fn allows(&self) -> bool {
-        self.skips_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err()
+        self.skips_left.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err()
     }
 
     fn note(&self, has_succeeded: bool) {

@@ -152,7 +152,8 @@ mod tests {
     #[test]
     fn answers_round_trip() {
         // A script that was rolled back has an empty reply.
-        let skipped = Replies { ends: smallvec::smallvec![8, 8], ..Replies::one(Bytes::from_static(b":12345\r\n")) };
+        let skipped =
+            Replies { ends: smallvec::SmallVec::from([8, 8]), ..Replies::one(Bytes::from_static(b":12345\r\n")) };
         let applied = [Replies::default(), Replies::one(skipped.bytes.clone()), skipped].map(RecordedOutcome::Applied);
         for outcome in applied.into_iter().chain([0, u64::MAX].map(RecordedOutcome::AbsentFor)) {
             let expected = format!("Some({outcome:?})");

@@ -44,7 +44,7 @@ pub struct BusPeers {
 #[derive(Debug, Default)]
 #[must_use]
 pub struct PendingAcks {
-    acks: SmallVec<[(BatchAck, u64); 2]>,
+    acks: SmallVec<(BatchAck, u64), 2>,
 }
 
 impl PendingAcks {

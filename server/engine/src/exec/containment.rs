@@ -109,7 +109,7 @@ fn written_keys<'a>(spec: &'a CommandSpec, args: Args<'a>) -> impl Iterator<Item
     key_positions(spec.keys, args).filter(is_written).filter_map(move |at| args.get(at))
 }
 
-fn written_databases(spec: &CommandSpec, args: Args<'_>, selected: DatabaseNo) -> SmallVec<[DatabaseNo; 2]> {
+fn written_databases(spec: &CommandSpec, args: Args<'_>, selected: DatabaseNo) -> SmallVec<DatabaseNo, 2> {
     let grown = spec.databases.grown(args, selected);
     let source = (matches!(spec.databases, Databases::At(_)) && grown != selected).then_some(selected);
     source.into_iter().chain([grown]).collect()

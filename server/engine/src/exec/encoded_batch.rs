@@ -247,7 +247,7 @@ pub enum BatchError {
 pub struct BatchReader<'a> {
     batch: &'a [u8],
     at: usize,
-    ranges: SmallVec<[(u32, u32); 8]>,
+    ranges: SmallVec<(u32, u32), 8>,
 }
 
 impl<'a> BatchReader<'a> {

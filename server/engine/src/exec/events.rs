@@ -68,9 +68,9 @@ pub fn name(
     mut is_there: impl FnMut(DatabaseNo, &[u8]) -> bool,
     out: &mut Vec<KeyEvent>,
 ) {
-    let mut ordered: SmallVec<[(u8, KeyEvent); 4]> = SmallVec::new();
+    let mut ordered: SmallVec<(u8, KeyEvent), 4> = SmallVec::new();
     for change in changes {
-        let mut names: SmallVec<[&'static str; 4]> = SmallVec::new();
+        let mut names: SmallVec<&'static str, 4> = SmallVec::new();
         let mut order = 0;
         // In Redis, these commands delete an existing key and add it again.
         let is_added_again =

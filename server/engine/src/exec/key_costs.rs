@@ -215,7 +215,7 @@ impl HotKeys {
         let slots = &counting.plan.slots;
         let is_chosen = |key: &&[u8]| slots.is_empty() || slots.contains(&slot_of(key));
         let keys = key_positions(spec.keys, args).filter_map(|at| args.get(at)).filter(is_chosen);
-        let keys: SmallVec<[&[u8]; 4]> = keys.collect();
+        let keys: SmallVec<&[u8], 4> = keys.collect();
         if !keys.is_empty() {
             counting.add(&keys, cost);
         }

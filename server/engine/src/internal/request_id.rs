@@ -81,10 +81,10 @@ impl RequestId {
 
     /// Appends the command to an encoded batch with this key scope.
     pub fn encode(self, out: &mut BytesMut, scope: Scope, answer: Answer<'_>) {
-        let (mut bytes, mut ranges) = (SmallVec::<[u8; 64]>::new(), SmallVec::<[(u32, u32); 5]>::new());
+        let (mut bytes, mut ranges) = (SmallVec::<u8, 64>::new(), SmallVec::<(u32, u32), 5>::new());
         let mut put = |argument: &[u8]| {
             let start = bytes.len() as u32;
-            bytes.extend_from_slice(argument);
+            bytes.extend_from_slice_copy(argument);
             ranges.push((start, bytes.len() as u32));
         };
         put(b"");

@@ -85,7 +85,7 @@ fn key_slot(node: &dyn NodePort, topology: &Topology, key: &[u8]) -> KeySlot {
 }
 
 /// Changed keys, each with the client of this node that has changed it, or 0.
-type Changes<'a> = SmallVec<[(&'a [u8], u64); 4]>;
+type Changes<'a> = SmallVec<(&'a [u8], u64), 4>;
 
 /// Adds an event to the changes that invalidate client-side caches.
 fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], key: &'a [u8], client: ClientId) {
@@ -127,10 +127,10 @@ fn deliver(
     key_slot: KeySlot,
 ) {
     let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
-        let mut channel = SmallVec::<[u8; 128]>::from_slice(kind);
-        channel.extend_from_slice(itoa::Buffer::new().format(database).as_bytes());
-        channel.extend_from_slice(b"__:");
-        channel.extend_from_slice(name);
+        let mut channel = SmallVec::<u8, 128>::from(kind);
+        channel.extend_from_slice_copy(itoa::Buffer::new().format(database).as_bytes());
+        channel.extend_from_slice_copy(b"__:");
+        channel.extend_from_slice_copy(name);
         let (topic, channel) = (Topic::Channel, &channel);
         delivery::deliver(node, Message { topic, channel, payload, key_slot: Some(key_slot), buffer: None });
     };

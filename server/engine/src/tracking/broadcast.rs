@@ -32,7 +32,7 @@ impl Table {
         if self.with_prefixes.is_empty() {
             return;
         }
-        let mut sorted = SmallVec::<[(&[u8], u64); 4]>::new();
+        let mut sorted = SmallVec::<(&[u8], u64), 4>::new();
         for &(key, by) in changes {
             match self.collected.get_mut(&by) {
                 Some(keys) => keys.push(key.to_vec()),
@@ -51,7 +51,7 @@ impl Table {
                 keys.dedup();
                 (!keys.is_empty()).then_some(keys)
             };
-            let messages: SmallVec<[_; 2]> = prefixes.iter().filter_map(keys_with).collect();
+            let messages: SmallVec<_, 2> = prefixes.iter().filter_map(keys_with).collect();
             messages.iter().for_each(|keys| tracked.notify(clients, Invalidation::Keys(keys)));
         }
     }

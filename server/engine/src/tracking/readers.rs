@@ -12,7 +12,7 @@ const READERS_PER_KEY: usize = 8;
 const READERS_LIMIT_MIN: usize = 100_000;
 
 /// Ids of clients, in ascending order.
-pub(super) type Ids = SmallVec<[u64; 2]>;
+pub(super) type Ids = SmallVec<u64, 2>;
 
 /// The readers of each key. Disconnected clients are removed lazily, when new readers are added.
 #[derive(Debug, Default)]

@@ -99,7 +99,7 @@ impl<'a> Certificate<'a> {
     }
 
     pub fn is_valid_at(&self, now: UnixTime) -> bool {
-        Validity::from_der(self.validity).is_ok_and(|Validity { not_before, not_after }| {
+        <Validity>::from_der(self.validity).is_ok_and(|Validity { not_before, not_after, .. }| {
             let [from, to] = [not_before, not_after].map(|time| time.to_unix_duration().as_secs());
             (from..to).contains(&now.as_secs())
         })
@@ -161,7 +161,7 @@ impl<'a> Certificate<'a> {
             IpAddr::V6(address) => address.octets().to_vec(),
         });
         let is_common_name = Name::from_der(self.subject).is_ok_and(|subject| {
-            let name = subject.0.iter().flat_map(|set| set.0.iter()).find(|attribute| attribute.oid == rfc4519::CN);
+            let name = subject.iter().find(|attribute| attribute.oid == rfc4519::CN);
             name.is_some_and(|name| matches_host(name.value.value(), host))
         });
         let is_named = self.extension(|SubjectAltName(names)| {

@@ -104,7 +104,7 @@ impl ClientExecutor {
         self.runner.recorder.stop();
         let Pending { mut sub_batches, mut placeholders, batched_until, .. } =
             std::mem::take(&mut self.outstanding.pending);
-        let segments: SmallVec<[Vec<Segment>; 4]> =
+        let segments: SmallVec<Vec<Segment>, 4> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.segments)).collect();
         let (dispatcher, commands) = (&self.runner.dispatcher, placeholders.len());
         let route = |(sub_batch, segments): (_, &Vec<Segment>)| self.route(sub_batch, !segments.is_empty());

@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// The partitions that a connection has written to, as a set of bits.
 #[derive(Debug, Default)]
 pub(super) struct WrittenPartitions {
-    all: SmallVec<[u64; 1]>,
+    all: SmallVec<u64, 1>,
     /// Whether it has written since its last replies were sent.
     pub(super) lately: bool,
 }

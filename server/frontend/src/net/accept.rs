@@ -195,7 +195,7 @@ pub(super) async fn accept(
     is_plain: bool,
 ) {
     static FAILED: WarningLimiter = WarningLimiter::new();
-    for number in 1u64.. {
+    for number in 1..=u64::MAX {
         if number.is_multiple_of(AT_ONCE) {
             give_way().await;
         }

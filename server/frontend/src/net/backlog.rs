@@ -29,7 +29,7 @@ pub(super) fn offer(
         return send(&mut [IoSlice::new(replies.as_slice())]);
     }
     let pieces = replies.pieces().flat_map(|(bytes, value)| [Some(bytes), value.map(|value| &value[..])]).flatten();
-    send(&mut pieces.take(PIECES_MAX).map(IoSlice::new).collect::<SmallVec<[_; PIECES_MAX]>>())
+    send(&mut pieces.take(PIECES_MAX).map(IoSlice::new).collect::<SmallVec<_, PIECES_MAX>>())
 }
 
 #[derive(Debug)]
@@ -123,7 +123,7 @@ impl Backlog {
                 offered += bytes.len();
                 offered - bytes.len() < SENT_AT_ONCE
             });
-            let sent = send(&mut chunks.map(IoSlice::new).collect::<SmallVec<[_; PIECES_MAX]>>());
+            let sent = send(&mut chunks.map(IoSlice::new).collect::<SmallVec<_, PIECES_MAX>>());
             match sent {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(sent) => self.advance(sent),

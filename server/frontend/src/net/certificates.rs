@@ -292,7 +292,7 @@ fn authorities(path: &str, all: Vec<CertificateDer<'static>>) -> Result<(Arc<Roo
 /// The earliest expiry time in a node's chain.
 fn first_end(chain: &[CertificateDer<'_>]) -> Result<UnixMs, String> {
     let own = x509_cert::Certificate::from_der(&chain[0]).map_err(|error| error.to_string())?;
-    if own.tbs_certificate.version != x509_cert::Version::V3 {
+    if own.tbs_certificate().version() != x509_cert::Version::V3 {
         return Err("clients accept certificates of version 3 alone, which openssl makes with -extfile".to_owned());
     }
     chain.iter().map(|certificate| end_of(certificate)).min().unwrap_or(Ok(0))
@@ -300,7 +300,7 @@ fn first_end(chain: &[CertificateDer<'_>]) -> Result<UnixMs, String> {
 
 fn end_of(certificate: &CertificateDer<'_>) -> Result<UnixMs, String> {
     let certificate = x509_cert::Certificate::from_der(certificate).map_err(|error| error.to_string())?;
-    Ok(certificate.tbs_certificate.validity.not_after.to_unix_duration().as_millis() as UnixMs)
+    Ok(certificate.tbs_certificate().validity().not_after.to_unix_duration().as_millis() as UnixMs)
 }
 
 fn certificates(name: SettingName, path: &str) -> Result<Vec<CertificateDer<'static>>, String> {

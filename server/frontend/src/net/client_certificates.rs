@@ -27,17 +27,17 @@ pub(super) fn take_refused() -> Option<String> {
 /// The common name of a certificate's subject.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
-    let subject = &certificate.tbs_certificate.subject;
-    let name = subject.0.iter().flat_map(|set| set.0.iter()).find(|attribute| attribute.oid == COMMON_NAME)?;
+    let subject = certificate.tbs_certificate().subject();
+    let name = subject.iter().find(|attribute| attribute.oid == COMMON_NAME)?;
     let is_text = matches!(name.value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String);
     is_text.then(|| name.value.value().to_vec())
 }
 
 fn subject(certificate: &CertificateDer<'_>) -> String {
     let Ok(known) = x509_cert::Certificate::from_der(certificate) else { return "unreadable".to_owned() };
-    let subject = known.tbs_certificate.subject.to_string();
+    let subject = known.tbs_certificate().subject().to_string();
     let subject: String = subject.chars().take(SUBJECT_CHARS_MAX).flat_map(char::escape_debug).collect();
-    match known.tbs_certificate.version {
+    match known.tbs_certificate().version() {
         Version::V3 => subject,
         _ => format!("{subject}; it needs version 3, which openssl makes with -extfile"),
     }

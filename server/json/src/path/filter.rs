@@ -3,11 +3,11 @@
 use super::select::Evaluator;
 use super::{Segment, Selector};
 use crate::{Error, Kind, Location, MATCHES_MAX, Number, Value};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-type Values<'a> = SmallVec<[Value<'a>; 2]>;
+type Values<'a> = SmallVec<Value<'a>, 2>;
 
 /// The values of operands that an evaluation holds.
 #[derive(Default)]
@@ -167,7 +167,7 @@ impl<'a> Evaluator<'a> {
         'a: 't,
     {
         let segments = match term {
-            Term::Literal(text) => return Ok(smallvec![Value::of_canonical(text)]),
+            Term::Literal(text) => return Ok(SmallVec::from([Value::of_canonical(text)])),
             Term::Current(segments) => return self.collect(segments, current, count_max),
             Term::Root(segments) if self.dialect.budgets_by_path() => segments,
             Term::Root(segments) => return self.collect(segments, self.root, count_max),
@@ -180,7 +180,7 @@ impl<'a> Evaluator<'a> {
         }
         let values = &self.operands.from_root[&id];
         self.budget.spend(values.len() / 8)?;
-        Ok(Values::from_slice(values))
+        Ok(values.clone())
     }
 
     fn collect<'t>(&mut self, segments: &[Segment], start: Value<'a>, count_max: usize) -> Result<Values<'t>, Error>

@@ -31,8 +31,8 @@ struct Segment {
 #[derive(Debug, Clone, PartialEq)]
 enum Selector {
     /// In canonical text.
-    Keys(SmallVec<[Vec<u8>; 1]>),
-    Indexes(SmallVec<[i64; 1]>),
+    Keys(SmallVec<Vec<u8>, 1>),
+    Indexes(SmallVec<i64, 1>),
     Slice {
         start: i64,
         end: i64,

@@ -10,7 +10,7 @@
 use super::filter::{Filter, Operator, Term};
 use super::{Segment, Selector};
 use crate::{Error, Parsed, quote};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 /// The most filters and parentheses inside each other.
 const NESTING_MAX: usize = 32;
@@ -100,7 +100,7 @@ impl<'a> Parser<'a> {
         match self.take_while(|next| next.is_ascii_alphanumeric() || !next.is_ascii() || "-_`~+#%$^/:@".contains(next))
         {
             "" => Err(self.expected("a name, '*' or '['")),
-            name => Ok(Selector::Keys(smallvec![canonical(name)])),
+            name => Ok(Selector::Keys(SmallVec::from([canonical(name)]))),
         }
     }
 
@@ -110,7 +110,7 @@ impl<'a> Parser<'a> {
             _ if self.take("*") => Selector::All,
             _ if self.take("?") => Selector::Filter(Box::new(self.filter()?)),
             _ if self.take(":") => self.slice(0)?,
-            _ => match self.list::<_, SmallVec<[i64; 1]>>(",", Self::integer)? {
+            _ => match self.list::<_, SmallVec<i64, 1>>(",", Self::integer)? {
                 indexes if indexes.len() == 1 && self.take(":") => self.slice(indexes[0])?,
                 indexes => Selector::Indexes(indexes),
             },

@@ -83,7 +83,7 @@ pub(super) fn table_of(tag: &[u8]) -> &[u8] {
     tag.split(|byte| *byte == b':').next().unwrap_or(tag)
 }
 
-pub type AnnotationBuf = SmallVec<[u8; 48]>;
+pub type AnnotationBuf = SmallVec<u8, 48>;
 
 /// The tags and the stale period of an item. Empty for an ordinary one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl<'a> Annotation<'a> {
     fn from_words(stale: u64, others: impl Iterator<Item = u64>) -> AnnotationBuf {
         let mut bytes = AnnotationBuf::new();
         let words = (stale != 0).then_some(STALE_WORD | stale).into_iter().chain(others);
-        words.for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()[..Self::WORD_BYTES]));
+        words.for_each(|word| bytes.extend_from_slice_copy(&word.to_le_bytes()[..Self::WORD_BYTES]));
         bytes
     }
 
@@ -132,7 +132,7 @@ impl<'a> Annotation<'a> {
         let mut bytes = Self::from_words(0, self.words().filter(|word| *word < VERSION_WORD));
         let words = [VERSION_WORD | (version % (1 << FIELD_BITS)), FLAGS_WORD | u64::from(flags)];
         for word in &words[..1 + usize::from(flags != 0)] {
-            bytes.extend_from_slice(&word.to_le_bytes()[..Self::WORD_BYTES]);
+            bytes.extend_from_slice_copy(&word.to_le_bytes()[..Self::WORD_BYTES]);
         }
         bytes
     }

@@ -272,7 +272,8 @@ impl Leases {
     /// unless it has not been open all the time.
     pub(super) fn close(&mut self, id: u64, now: UnixMs) -> Option<Vec<Box<[u8]>>> {
         let open = self.open.remove(&id)?;
-        Some(self.invalidate(open.database, &open.invalidation.target)).filter(|_| now < open.until)
+        let invalidated = self.invalidate(open.database, &open.invalidation.target);
+        (now < open.until).then_some(invalidated)
     }
 
     /// Up to `limit` keys whose tokens have lapsed at `now`.

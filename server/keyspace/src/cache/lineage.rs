@@ -14,7 +14,7 @@ const COMPACTED_FROM: usize = 1024;
 #[derive(Debug, Clone, Default)]
 pub struct Lineage {
     /// Tags and tables, in any order and with repetitions.
-    tags: SmallVec<[Tag; 8]>,
+    tags: SmallVec<Tag, 8>,
     /// The oldest time as of which an input is known to be current.
     inputs_as_of: Option<UnixMs>,
 }

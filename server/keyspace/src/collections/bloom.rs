@@ -226,7 +226,7 @@ impl Bloom {
 pub(super) enum Inverse {
     Grown,
     /// The bits of the last layer that an item has set.
-    Added(SmallVec<[(u32, u8); 4]>),
+    Added(SmallVec<(u32, u8), 4>),
     Loaded {
         layer: usize,
         at: usize,

@@ -125,7 +125,7 @@ impl<E: NamedElement> Dense<E> {
 
     /// Prefetches everything that lookups of these names will read: each step for all names before the next.
     pub(crate) fn prefetch_all<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
-        let hashes: SmallVec<[u64; 32]> = names.map(|name| spread(hash(self.seed, name))).collect();
+        let hashes: SmallVec<u64, 32> = names.map(|name| spread(hash(self.seed, name))).collect();
         hashes.iter().for_each(|hash| prefetch_line(self.table.home_bucket(*hash)));
         let each = |prefetch_memory: &dyn Fn(&E)| {
             hashes

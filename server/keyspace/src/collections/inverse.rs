@@ -216,7 +216,8 @@ impl Splice {
     /// Compares a buffer before and after a change, and keeps little more than what differs.
     pub(super) fn between(old: &[u8], new: &[u8]) -> Self {
         const STEP: usize = 16;
-        let at = STEP * old.chunks_exact(STEP).zip(new.chunks_exact(STEP)).take_while(|(old, new)| old == new).count();
+        let from_front = old.as_chunks::<STEP>().0.iter().zip(new.as_chunks::<STEP>().0);
+        let at = STEP * from_front.take_while(|(old, new)| old == new).count();
         let (old, new) = (&old[at..], &new[at..]);
         let from_behind = old.rchunks_exact(STEP).zip(new.rchunks_exact(STEP));
         let same = STEP * from_behind.take_while(|(old, new)| old == new).count();

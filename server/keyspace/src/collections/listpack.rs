@@ -81,7 +81,7 @@ impl<'a> Needle<'a> {
     }
 }
 
-pub(crate) type EncodedEntry = SmallVec<[u8; 80]>;
+pub(crate) type EncodedEntry = SmallVec<u8, 80>;
 
 /// Encodes an element: as a number if possible.
 pub(crate) fn entry(bytes: &[u8]) -> EncodedEntry {
@@ -128,22 +128,22 @@ pub(crate) fn entry_bytes(bytes: &[u8]) -> usize {
 fn put_integer(out: &mut EncodedEntry, number: i64) {
     match number {
         0..=127 => out.push(number as u8),
-        -4096..=4095 => out.extend_from_slice(&[0b1100_0000 | (number >> 8 & 0x1F) as u8, number as u8]),
+        -4096..=4095 => out.extend_from_slice_copy(&[0b1100_0000 | (number >> 8 & 0x1F) as u8, number as u8]),
         -32_768..=32_767 => {
             out.push(0xF1);
-            out.extend_from_slice(&number.to_le_bytes()[..2]);
+            out.extend_from_slice_copy(&number.to_le_bytes()[..2]);
         }
         -8_388_608..=8_388_607 => {
             out.push(0xF2);
-            out.extend_from_slice(&number.to_le_bytes()[..3]);
+            out.extend_from_slice_copy(&number.to_le_bytes()[..3]);
         }
         -2_147_483_648..=2_147_483_647 => {
             out.push(0xF3);
-            out.extend_from_slice(&number.to_le_bytes()[..4]);
+            out.extend_from_slice_copy(&number.to_le_bytes()[..4]);
         }
         _ => {
             out.push(0xF4);
-            out.extend_from_slice(&number.to_le_bytes());
+            out.extend_from_slice_copy(&number.to_le_bytes());
         }
     }
     put_back(out);
@@ -153,13 +153,13 @@ fn put_bytes(out: &mut EncodedEntry, bytes: &[u8]) {
     out.reserve_exact(bytes.len() + 10);
     match bytes.len() {
         length @ 0..=63 => out.push(0b1000_0000 | length as u8),
-        length @ 64..=4095 => out.extend_from_slice(&[0b1110_0000 | (length >> 8) as u8, length as u8]),
+        length @ 64..=4095 => out.extend_from_slice_copy(&[0b1110_0000 | (length >> 8) as u8, length as u8]),
         length => {
             out.push(0xF0);
-            out.extend_from_slice(&(length as u32).to_le_bytes());
+            out.extend_from_slice_copy(&(length as u32).to_le_bytes());
         }
     }
-    out.extend_from_slice(bytes);
+    out.extend_from_slice_copy(bytes);
     put_back(out);
 }
 

@@ -452,7 +452,7 @@ impl SortedSetMut<'_, '_> {
             at = elements.at();
         }
         let mut entries = listpack::entry(member);
-        entries.extend_from_slice(&score_entry(score));
+        entries.extend_from_slice_copy(&score_entry(score));
         bytes.reserve_exact(entries.len());
         listpack::insert(bytes, at, &entries);
         let count = compact::count(bytes);

@@ -47,7 +47,7 @@ impl Items {
     }
 
     fn change_form(&mut self, Found { place, at }: Found, bytes: &[u8], is_compressed: bool) -> Ref {
-        let key = SmallVec::<[u8; 128]>::from_slice(self.heap.key(at));
+        let key = SmallVec::<u8, 128>::from(self.heap.key(at));
         let (deadline, is_hash) = (self.heap.deadline(at), self.heap.parts(at).1.is_collection());
         let annotation = self.heap.annotation(at).0.len();
         let shape = ChunkShape::annotated(key.len(), bytes.len(), self.heap.window.bytes_of(deadline), annotation);

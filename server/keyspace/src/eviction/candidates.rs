@@ -12,7 +12,7 @@ use crate::storage::table::Hashes;
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
-pub(super) type Sample = SmallVec<[Ref; SAMPLES]>;
+pub(super) type Sample = SmallVec<Ref, SAMPLES>;
 
 /// The pages that may have evictable items. Some may have been freed.
 pub(super) struct CandidatePages {
@@ -129,7 +129,7 @@ impl Items {
     fn draw_from_index(&mut self, sample: &mut Sample, wanted: usize, offered: &[Ref]) {
         let (mut index, mut repeated) = (self.take_index(), 0);
         while sample.len() < wanted && repeated < SAMPLES && !index.pages.is_empty() {
-            let mut drawn = SmallVec::<[(Ref, u32); SAMPLES]>::new();
+            let mut drawn = SmallVec::<(Ref, u32), SAMPLES>::new();
             for _ in sample.len()..wanted {
                 let random = self.next_random();
                 drawn.extend(index.draw(&self.heap.arena, random));

@@ -84,7 +84,7 @@ impl Keyspace {
         for region in self.all_mut() {
             let databases =
                 region.all_items().map(|(database, _)| database).filter(|it| region.policies.has(group, *it));
-            for database in SmallVec::<[_; 16]>::from_iter(databases) {
+            for database in SmallVec::<_, 16>::from_iter(databases) {
                 region.with_items(database, Items::sample_protection);
             }
         }
@@ -175,7 +175,7 @@ impl Keyspace {
     pub fn touch(&mut self, database: DatabaseNo, reads: &[(&[u8], Tick)]) {
         self.select(database);
         for group in reads.chunks(GROUP) {
-            let located: SmallVec<[_; GROUP]> = group.iter().map(|(key, _)| self.locate(key)).collect();
+            let located: SmallVec<_, GROUP> = group.iter().map(|(key, _)| self.locate(key)).collect();
             self.prefetch_items(located.iter().copied());
             for ((key, tick), (_, hash)) in group.iter().zip(located) {
                 self.of_mut(key).touch(hash, key, *tick);
@@ -250,7 +250,7 @@ impl Keyspace {
         let regions = self.regions();
         let mut accesses = accesses.into_iter().filter(|access| access.region < regions).peekable();
         while accesses.peek().is_some() {
-            let group: SmallVec<[Access; GROUP]> = accesses.by_ref().take(GROUP).collect();
+            let group: SmallVec<Access, GROUP> = accesses.by_ref().take(GROUP).collect();
             PrefetchStep::up_to_items(|step, queue| {
                 group
                     .iter()
@@ -379,7 +379,7 @@ impl Region {
             return;
         }
         if !matches!(order, EvictionOrder::Recency | EvictionOrder::Deadline) {
-            let mut offered = SmallVec::<[Ref; 64]>::new();
+            let mut offered = SmallVec::<Ref, 64>::new();
             while let Some(at) = self.worst_of_a_sample(order, &offered) {
                 offered.push(at);
                 if !take(victim(database, &self.items.heap, at)) {

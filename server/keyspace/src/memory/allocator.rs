@@ -1,7 +1,7 @@
 //! The allocator, its settings, and returning its free memory to the system.
 
 use super::thread_cache::{SizeClass, ThreadCache};
-use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes, mi_usable_size};
+use libmimalloc_sys::{mi_option_purge_delay, mi_option_set, mi_usable_size};
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -213,10 +213,6 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// `mi_option_allow_thp`, which the binding does not name.
-#[cfg(target_os = "linux")]
-const ALLOW_HUGE_PAGES: mi_option_t = 43;
-
 /// Keeps the allocator from using transparent huge pages, which would make an idle node 6 MB larger. The node allows
 /// them once they are worth it.
 ///
@@ -229,7 +225,7 @@ const ALLOW_HUGE_PAGES: mi_option_t = 43;
 static START_WITHOUT_HUGE_PAGES: extern "C" fn() = {
     extern "C" fn start_without_huge_pages() {
         // SAFETY: the function stores a number in a static table of the allocator. There is only one thread.
-        unsafe { libmimalloc_sys::mi_option_set_default(ALLOW_HUGE_PAGES, 0) }
+        unsafe { libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_allow_thp, 0) }
     }
     start_without_huge_pages
 };
@@ -238,8 +234,6 @@ static START_WITHOUT_HUGE_PAGES: extern "C" fn() = {
 /// keep the memory that it needed to start, and a full one the memory of item sizes that it no longer stores. No delay
 /// at all would cost page faults, because each log entry reuses the memory that the previous one freed.
 const PURGE_DELAY_MS: i64 = 100;
-/// `mi_option_purge_delay`, which the binding does not name: the option before this one.
-const PURGE_DELAY: mi_option_t = mi_option_use_numa_nodes - 1;
 
 /// Sets the allocator's purge delay, unless `MIMALLOC_PURGE_DELAY` is set. Must be called before other threads are
 /// started.
@@ -248,7 +242,7 @@ pub fn configure_allocator() {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         // SAFETY: the function stores a number in a table of the allocator, without synchronisation. No other thread is
         // there yet to read it.
-        unsafe { mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) }
+        unsafe { mi_option_set(mi_option_purge_delay, PURGE_DELAY_MS) }
     }
 }
 
@@ -315,7 +309,7 @@ mod tests {
     #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
     fn the_delay_is_the_option_that_is_set() {
         // SAFETY: it reads a number.
-        let delay = || unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };
+        let delay = || unsafe { libmimalloc_sys::mi_option_get(super::mi_option_purge_delay) };
         // The allocator's default value confirms that this is the right option.
         assert!([10, 1000].contains(&delay()), "{}", delay());
         super::configure_allocator();

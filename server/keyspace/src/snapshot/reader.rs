@@ -74,7 +74,7 @@ pub(crate) struct DatabaseSnapshotReader {
     cursor: Option<u64>,
     /// The keys that the cursor skips, by hash: those in the backlog, and those added since the snapshot reader was
     /// opened.
-    noted: BTreeMap<u64, SmallVec<[Box<[u8]>; 1]>>,
+    noted: BTreeMap<u64, SmallVec<Box<[u8]>, 1>>,
     noted_bytes: usize,
     backlog: VecDeque<Vec<u8>>,
     compressed_backlog: Vec<CompressedPreImage>,
@@ -393,7 +393,7 @@ impl DatabaseSnapshotReader {
         if let Some((number, begun)) = begun {
             // The cursor stays at this hash, so the items with this hash that were already read must be recorded.
             let same_hash = range[..=number].iter().rev().take_while(|(hash, _)| *hash == begun.hash);
-            let keys: SmallVec<[Box<[u8]>; 1]> = same_hash.map(|(_, at)| items.heap.key(*at).into()).collect();
+            let keys: SmallVec<Box<[u8]>, 1> = same_hash.map(|(_, at)| items.heap.key(*at).into()).collect();
             for key in &keys {
                 if !self.is_noted(begun.hash, key) {
                     self.note(begun.hash, key);

@@ -280,7 +280,7 @@ impl Order {
         rank_of: impl Fn(&[u8]) -> Option<Rank>,
         is_exempt: impl Fn(&[u8]) -> bool,
     ) {
-        let mut first: SmallVec<[Ranked; TAKEN + 2]> = SmallVec::new();
+        let mut first: SmallVec<Ranked, { TAKEN + 2 }> = SmallVec::new();
         for (at, chunk) in arena.page(page) {
             let Some(rank) = rank_of(chunk) else { continue };
             let item = (rank, at);

@@ -31,7 +31,7 @@ struct Open<N> {
 
 /// Pushes a complete value, without recursion. The caller has reserved a stack slot for it.
 pub(super) fn read<S: Source>(stack: &mut Stack<'_>, source: &mut S) -> Result<(), Fault> {
-    let mut open = SmallVec::<[Open<S::Nest>; 8]>::new();
+    let mut open = SmallVec::<Open<S::Nest>, 8>::new();
     loop {
         let mut is_whole = match source.start(stack)? {
             Some((is_map, nest)) => {

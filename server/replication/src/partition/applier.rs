@@ -62,7 +62,7 @@ struct Progress {
     /// The length of `out` beyond which the reads of the current sub-batch are cut.
     cut_at: usize,
     /// For each sub-batch, the offset of its replies in `out`, and where each of them ends.
-    ends: Vec<(usize, SmallVec<[u32; 4]>)>,
+    ends: Vec<(usize, SmallVec<u32, 4>)>,
     /// For each sub-batch in `ends`, the stats that accompany its replies.
     notes: Vec<Replies>,
     /// Sub-batches that were skipped, and why.
@@ -149,7 +149,7 @@ struct TrackedReplies {
     given: Option<Option<Replies>>,
     /// Offset of the replies in the output.
     start: usize,
-    ends: SmallVec<[u32; 4]>,
+    ends: SmallVec<u32, 4>,
     /// Whether a reply is missing.
     incomplete: bool,
 }

@@ -19,7 +19,7 @@ const GROUP: usize = 32;
 /// Slots and hashes of the keys of an entry's next commands; `None` for a command that does not have exactly one key.
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    hashes: SmallVec<[Option<(Slot, u64)>; GROUP]>,
+    hashes: SmallVec<Option<(Slot, u64)>, GROUP>,
     next: usize,
     /// Whether reads get `None`, too.
     skips_reads: bool,
@@ -91,7 +91,7 @@ impl Prefetcher {
 }
 
 /// Slots and hashes of the keys in the steps of distributed transactions.
-type Claimed = SmallVec<[(Slot, u64); GROUP]>;
+type Claimed = SmallVec<(Slot, u64), GROUP>;
 
 #[inline(never)]
 fn locate_claims(keyspace: &Keyspace, spec: &CommandSpec, args: Args<'_>, claimed: &mut Claimed) {

@@ -38,8 +38,8 @@ struct Outcome {
     number: u64,
     /// Whether `bytes` and `ends` hold the replies.
     has_replies: bool,
-    bytes: SmallVec<[u8; 16]>,
-    ends: SmallVec<[u32; 2]>,
+    bytes: SmallVec<u8, 16>,
+    ends: SmallVec<u32, 2>,
 }
 
 impl Outcome {
@@ -77,7 +77,7 @@ impl RecentOutcomes {
     pub fn record(&mut self, request_id: RequestId, replies: Option<ReplySlices<'_>>) {
         let replies = replies.filter(|(bytes, ends)| bytes.len() + size_of_val(*ends) <= REPLIES_BYTES_MAX);
         let (bytes, ends) = replies.unwrap_or_default();
-        let (bytes, ends) = (SmallVec::from_slice(bytes), SmallVec::from_slice(ends));
+        let (bytes, ends) = (SmallVec::from(bytes), SmallVec::from(ends));
         let outcome = Outcome { number: request_id.number, has_replies: replies.is_some(), bytes, ends };
         match self.newer.get_mut(&request_id.client) {
             Some(latest) if latest.number > outcome.number => return,
@@ -111,7 +111,7 @@ impl RecentOutcomes {
         let both = self.older.get(&client).into_iter().chain(self.newer.get(&client));
         match both.max_by_key(|outcome| outcome.number).filter(|latest| latest.number >= number) {
             Some(latest) if latest.number == number && latest.has_replies => {
-                let (bytes, ends) = (Bytes::copy_from_slice(&latest.bytes), SmallVec::from_slice(&latest.ends));
+                let (bytes, ends) = (Bytes::copy_from_slice(&latest.bytes), SmallVec::from(&latest.ends[..]));
                 RecordedOutcome::Applied(Replies { bytes, ends, ..Replies::default() })
             }
             None if self.evicted.get(&client.node()).is_none_or(|highest| *highest < number) => {

@@ -98,7 +98,7 @@ pub enum Refusal {
 pub struct Replies {
     pub bytes: Bytes,
     /// The offset at which each reply ends.
-    pub ends: SmallVec<[u32; 4]>,
+    pub ends: SmallVec<u32, 4>,
     /// The slow commands, with their durations in microseconds.
     pub slow: Slow,
     /// Hits and misses, which the client's node counts.

@@ -126,7 +126,7 @@ pub(crate) fn given(answer: Answer<'_>) -> Option<Replies> {
 
 /// Replies that were collected while a sub-batch was applied.
 fn collected((bytes, ends): ReplySlices<'_>) -> Replies {
-    Replies { bytes: Bytes::copy_from_slice(bytes), ends: SmallVec::from_slice(ends), ..Replies::default() }
+    Replies { bytes: Bytes::copy_from_slice(bytes), ends: SmallVec::from(ends), ..Replies::default() }
 }
 
 /// Adds the request ids of each sub-batch to its effects, each with its replies.
@@ -143,7 +143,7 @@ pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -
 /// [`Effects`](larder_engine::exec::effects::Effects) counts their positions in the same way.
 fn sign_sub_batch(batch: &[u8], changes: Bytes, replies: &Replies) -> Bytes {
     // Each request id, with the positions of its commands.
-    let mut requests: SmallVec<[(RequestId, Range<usize>); 1]> = SmallVec::new();
+    let mut requests: SmallVec<(RequestId, Range<usize>), 1> = SmallVec::new();
     let (mut reader, mut count, mut leading) = (BatchReader::new(batch), 0, 0);
     while let Ok(Some(command)) = reader.next_command() {
         if let Some((request_id, _)) = RequestId::read(command.spec, command.args) {

@@ -120,7 +120,7 @@ impl<T: OptionalSend> MpscSender<Queue, T> for QueueSender<T> {
 impl<T: OptionalSend> MpscWeakSender<Queue, T> for WeakQueueSender<T> {
     fn upgrade(&self) -> Option<QueueSender<T>> {
         let add = |senders| (senders > 0).then_some(senders + 1);
-        self.0.senders.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+        self.0.senders.try_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         Some(QueueSender(Arc::clone(&self.0)))
     }
 }

@@ -56,8 +56,8 @@ pub struct Evaluation<'a> {
 #[derive(Default)]
 pub struct TermSet<'a> {
     /// Sorted.
-    listed: SmallVec<[TermNo; 4]>,
-    expanded: SmallVec<[&'a RoaringBitmap; 1]>,
+    listed: SmallVec<TermNo, 4>,
+    expanded: SmallVec<&'a RoaringBitmap, 1>,
 }
 
 impl TermSet<'_> {
@@ -253,9 +253,9 @@ impl Originals for StoredVectors<'_> {
 
     fn prefetch(&self, documents: &mut dyn Iterator<Item = DocumentNo>) {
         if self.scope.meter.may_go_on() {
-            let keys = SmallVec::<[_; 16]>::from_iter(documents.map(|no| self.scope.shard.documents.key(no)));
+            let keys = SmallVec::<_, 16>::from_iter(documents.map(|no| self.scope.shard.documents.key(no)));
             keys.iter().filter_map(|key| key.key.first()).for_each(prefetch_whole);
-            self.scope.items.prefetch(&SmallVec::<[_; 16]>::from_iter(keys.iter().map(|key| key.hash)));
+            self.scope.items.prefetch(&SmallVec::<_, 16>::from_iter(keys.iter().map(|key| key.hash)));
         }
     }
 

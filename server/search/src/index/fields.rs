@@ -67,7 +67,7 @@ impl FieldIndex {
         stop_words: &StopWords,
     ) -> Result<u64, &'static str> {
         set_bit(&mut self.missing, no, field.indexes_missing && matches!(values, Values::Missing));
-        let (numbers, strings): (&[f64], SmallVec<[&[u8]; 2]>) = match values {
+        let (numbers, strings): (&[f64], SmallVec<&[u8], 2>) = match values {
             Values::Missing => (&[], SmallVec::new()),
             Values::Numbers(numbers) => (numbers, SmallVec::new()),
             Values::Texts(strings) | Values::Vectors(strings) => (&[], strings.iter().map(|it| &**it).collect()),

@@ -38,7 +38,7 @@ impl Shards {
     }
 
     /// The positions of the shards that have a prefix of the key.
-    fn covering(&self, key: &[u8]) -> SmallVec<[usize; 4]> {
+    fn covering(&self, key: &[u8]) -> SmallVec<usize, 4> {
         let mut found = SmallVec::new();
         for (head, alike) in self.prefixes.iter().map_while(|(length, alike)| Some((key.get(..*length)?, alike))) {
             let later = alike[alike.partition_point(|(prefix, _)| **prefix < *head)..].iter();

@@ -34,7 +34,7 @@ const GAP: TermNo = 1 << 31;
 const BOUNDARY: TermNo = TermNo::MAX - 1;
 
 enum Postings {
-    Few(SmallVec<[DocumentNo; 2]>),
+    Few(SmallVec<DocumentNo, 2>),
     Many(Box<RoaringBitmap>),
 }
 
@@ -209,7 +209,7 @@ impl Terms {
         stop_words: &StopWords,
         only: Option<&[Pattern]>,
     ) -> u64 {
-        let (mut list, mut words) = (SmallVec::<[TermNo; 8]>::new(), 0);
+        let (mut list, mut words) = (SmallVec::<TermNo, 8>::new(), 0);
         for value in values {
             // The gap or boundary marker to insert before the next term. A bare `GAP` means none.
             let mut between = if matches!(field.kind, FieldKind::Text { .. }) { BOUNDARY } else { GAP };
@@ -288,8 +288,8 @@ impl Terms {
 }
 
 /// The terms in the list of a document.
-fn sorted(list: &[TermNo]) -> SmallVec<[TermNo; 8]> {
-    let mut terms = SmallVec::<[TermNo; 8]>::from_slice(list);
+fn sorted(list: &[TermNo]) -> SmallVec<TermNo, 8> {
+    let mut terms = SmallVec::<TermNo, 8>::from(list);
     terms.retain(|entry| *entry < GAP);
     terms.sort_unstable();
     terms

@@ -2,7 +2,7 @@
 
 use super::{Glob, Pattern, Phrase};
 use crate::text;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 impl Pattern {
     /// Whether finding the matching terms takes a dictionary scan instead of a lookup.
@@ -91,7 +91,7 @@ impl Phrase {
     pub fn occurs_among<T>(&self, words: impl Iterator<Item = (usize, T)>, fits: impl Fn(usize, &T) -> bool) -> bool {
         let Some(last) = self.words.len().checked_sub(1) else { return false };
         // For each phrase word: the latest start of a match up to it or, if order is ignored, its latest position.
-        let mut starts: SmallVec<[Option<usize>; 8]> = smallvec![None; self.words.len()];
+        let mut starts: SmallVec<Option<usize>, 8> = smallvec::from_elem(None, self.words.len());
         for (position, term) in words {
             let is_near = |start: Option<usize>, place: usize| {
                 start.is_some_and(|start| (position - start).saturating_sub(place) <= self.slop as usize)

@@ -177,11 +177,11 @@ impl Accumulator {
 
 /// An exact sum, as parts of rising magnitude whose bits do not overlap (Shewchuk's expansions).
 #[derive(Clone, Default)]
-struct Sum(SmallVec<[f64; 2]>);
+struct Sum(SmallVec<f64, 2>);
 
 impl Sum {
     fn add(&mut self, mut carry: f64) {
-        self.0.retain(|part| {
+        self.0.retain_mut(|part| {
             (carry, *part) = sum_and_error(carry, *part);
             *part != 0.0
         });

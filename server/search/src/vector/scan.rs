@@ -137,7 +137,7 @@ impl Shortlist {
 
     pub fn advance(&mut self, rows: &Rows, probe: &Probe, candidates: &RoaringBitmap) -> bool {
         let ef_runtime = ef_runtime(rows, probe, candidates);
-        let (mut batch, mut cost) = (SmallVec::<[DocumentNo; BATCH_ROWS]>::new(), 0);
+        let (mut batch, mut cost) = (SmallVec::<DocumentNo, BATCH_ROWS>::new(), 0);
         while let Some(next) = self.next.filter(|_| cost < SLICE_COST) {
             if let Some(ef_runtime) = ef_runtime {
                 if self.estimates.is_empty() {
@@ -230,7 +230,7 @@ impl Shortlist {
     fn add_scattered(&mut self, rows: &Rows, probe: &Probe, batch: &[DocumentNo]) {
         let (layout, needs_tails) = (rows.layout, matches!(probe.goal(), Goal::Nearest { .. }));
         // A separate pass lets the cache misses on the blocks overlap.
-        let mut found = SmallVec::<[_; BATCH_ROWS]>::new();
+        let mut found = SmallVec::<_, BATCH_ROWS>::new();
         for &document in batch {
             let Some((block, at)) = rows.find(document) else { continue };
             found.push((document, block, at, block.tail(&layout, at)));

@@ -58,7 +58,7 @@ pub(super) fn start(node: Arc<Node>, is_restart: bool) -> impl Future<Output = (
     observer::begin(&node, is_restart);
     node.activity.0.lock().interval = (clock::unix_ms() / INTERVAL_MS, Sample::of(&node.stats));
     async move {
-        for tick in 0u64.. {
+        for tick in 0..=u64::MAX {
             measure(&node);
             observer::look_at_checkpoints(&node);
             observer::look_at_panics(&node);

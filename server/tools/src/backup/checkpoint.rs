@@ -20,7 +20,7 @@ pub(super) fn entries(file: &CheckpointFile) -> ArchiveRecords<'_> {
         let shape = holding.section.shape().unwrap_or(KeyspaceShape::FIRST);
         match Loader::default().load_whole(file, &holding.section, shape, clock::tick()) {
             Ok((keyspace, _)) => {
-                let all = keys(keyspace, Some(holding.partition()).filter(|_| !holding.is_retained));
+                let all = keys(keyspace, (!holding.is_retained).then(|| holding.partition()));
                 let latest = all.filter(move |key| holding.is_latest(&key.name, &later));
                 Box::new(latest.map(|key| Ok(ArchiveRecord::ArchivedKey(key))))
             }

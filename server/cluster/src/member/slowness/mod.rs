@@ -124,7 +124,7 @@ fn choose_peer<'a, RT: AsyncRuntime>(
 pub(super) async fn probe_peers<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     let (env, slowness) = (member.env, &member.slowness);
     let mut second_ns = (env.boot_ns)() + SECOND_NS;
-    for turn in u64::from(member.me.node.0) << 32.. {
+    for turn in (u64::from(member.me.node.0) << 32)..=u64::MAX {
         let (pause, asleep_ns) = ((env.until_relaxed_tick)(PROBE_PERIOD), (env.boot_ns)());
         (env.sleep)(pause).await;
         let (metadata, now_ns) = (member.metadata.state(), (env.boot_ns)());

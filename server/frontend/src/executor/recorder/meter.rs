@@ -32,7 +32,7 @@ impl Meter {
     }
 
     pub fn set_time(&mut self, boot_ns: u64) {
-        self.now_ns = Some(boot_ns).filter(|_| self.run.is_none());
+        self.now_ns = self.run.is_none().then_some(boot_ns);
     }
 
     #[inline(always)]

@@ -31,8 +31,8 @@ pub(super) struct Key {
     guard: usize,
 }
 
-pub(super) type Keys = SmallVec<[Key; 16]>;
-pub(super) type Guards<'a> = SmallVec<[PartitionGuard<'a>; 12]>;
+pub(super) type Keys = SmallVec<Key, 16>;
+pub(super) type Guards<'a> = SmallVec<PartitionGuard<'a>, 12>;
 
 /// One element of MGET's reply. A key of another type reads as null.
 #[inline(always)]

@@ -74,8 +74,8 @@ pub(super) fn insert(bytes: &mut Vec<u8>, field: &[u8], value: &[u8], deadline: 
         }
     }
     let mut entries = listpack::entry(field);
-    entries.extend_from_slice(&listpack::entry(value));
-    entries.extend_from_slice(&listpack::integer_entry(deadline.unwrap_or(0).cast_signed()));
+    entries.extend_from_slice_copy(&listpack::entry(value));
+    entries.extend_from_slice_copy(&listpack::integer_entry(deadline.unwrap_or(0).cast_signed()));
     bytes.reserve_exact(entries.len());
     listpack::insert(bytes, at, &entries);
     let count = compact::count(bytes) + STEP;

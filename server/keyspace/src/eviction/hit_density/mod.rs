@@ -113,7 +113,7 @@ impl Items {
             return None;
         }
         let mut policy = self.density.take().unwrap_or_default();
-        let mut sample = SmallVec::<[Ref; SAMPLES]>::new();
+        let mut sample = SmallVec::<Ref, SAMPLES>::new();
         for _ in 1..self.direct_draws(SAMPLES) {
             let random = self.next_random();
             sample.extend(policy.sampler.draw(&self.heap, random));

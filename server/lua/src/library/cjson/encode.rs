@@ -11,7 +11,7 @@ const HOLE_MAX: usize = 1 << 24;
 
 /// Writes the value at a position, without recursion.
 pub(super) fn write(stack: &mut Stack<'_>, at: usize, settings: &Settings, out: &mut Vec<u8>) -> Result<(), Fault> {
-    let (mut writer, mut open) = (Writer { settings, out }, SmallVec::<[Open; 8]>::new());
+    let (mut writer, mut open) = (Writer { settings, out }, SmallVec::<Open, 8>::new());
     let mut next = Some(at);
     loop {
         match next.map(|at| (at, stack.get(at))) {

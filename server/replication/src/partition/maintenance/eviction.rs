@@ -126,8 +126,8 @@ impl Maintenance {
 
     /// The policies that evict, in the order in which they are tried. Databases with a `volatile` policy go last: the
     /// others are caches.
-    pub(super) fn policies_in_turn(&self) -> SmallVec<[EvictionPolicy; 4]> {
-        let mut policies: SmallVec<[EvictionPolicy; 4]> = SmallVec::new();
+    pub(super) fn policies_in_turn(&self) -> SmallVec<EvictionPolicy, 4> {
+        let mut policies: SmallVec<EvictionPolicy, 4> = SmallVec::new();
         let own = self.budget.database_quotas.all();
         for policy in std::iter::once(self.policy()).chain(own.iter().map(|one| one.quota.policy)) {
             if policy != EvictionPolicy::NoEviction && !policies.contains(&policy) {

@@ -67,7 +67,7 @@ impl Fragmentation {
         // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
         // resident memory follows late and not in proportion.
         let (least, most) = (limit.saturating_add(slack / 2), limit.saturating_add(slack));
-        let is_excused = self.excused.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+        let is_excused = self.excused.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
         let too_large = if resident > most && !is_excused { self.too_large.load(Relaxed) + 1 } else { 0 };
         self.too_large.store(too_large, Relaxed);
         let bytes = match too_large > TOO_LARGE_MAX {

@@ -220,22 +220,19 @@ impl MemoryBudget {
         if !self.peers.has_containers.load(Relaxed) {
             return None;
         }
-        let followers = SmallVec::<[NodeNo; 8]>::from_slice(&partition.footprint.followers.lock());
+        let followers = SmallVec::<NodeNo, 8>::from(&partition.footprint.followers.lock()[..]);
         let all = self.peers.all.read();
         followers.iter().filter_map(|node| all.get(node)?.fresh(now_ns)?.container_room).min()
     }
 
     /// The nodes with a limit that follow this one in any of these partitions.
-    pub(crate) fn limited_followers<'a>(
-        &self,
-        of: impl IntoIterator<Item = &'a Partition>,
-    ) -> SmallVec<[Arc<Peer>; 4]> {
+    pub(crate) fn limited_followers<'a>(&self, of: impl IntoIterator<Item = &'a Partition>) -> SmallVec<Arc<Peer>, 4> {
         if !self.peers.has_limits.load(Relaxed) {
             return SmallVec::new();
         }
-        let mut nodes = SmallVec::<[NodeNo; 32]>::new();
+        let mut nodes = SmallVec::<NodeNo, 32>::new();
         for partition in of.into_iter().filter(|partition| !partition.is_alone()) {
-            nodes.extend_from_slice(&partition.footprint.followers.lock());
+            nodes.extend_from_slice_copy(&partition.footprint.followers.lock());
         }
         nodes.sort_unstable();
         nodes.dedup();
@@ -243,7 +240,7 @@ impl MemoryBudget {
         nodes.iter().filter_map(|node| all.get(node)).filter(|peer| peer.report.data_limit.is_some()).cloned().collect()
     }
 
-    pub(in crate::partition) fn all_limited_followers(&self) -> SmallVec<[Arc<Peer>; 4]> {
+    pub(in crate::partition) fn all_limited_followers(&self) -> SmallVec<Arc<Peer>, 4> {
         self.limited_followers(self.partitions.iter().map(|partition| &**partition))
     }
 

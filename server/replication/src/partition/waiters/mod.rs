@@ -207,8 +207,13 @@ impl BlockedCommand {
         };
         let words: Option<Vec<Vec<u8>>> = elements.map(|element| text(element.ok()?)).collect();
         let place = |word: &[u8]| std::str::from_utf8(word).ok()?.parse().ok();
-        let meant: Option<Vec<(usize, Vec<u8>)>> =
-            words.unwrap_or_default().chunks_exact(2).map(|pair| Some((place(&pair[0])?, pair[1].clone()))).collect();
+        let meant: Option<Vec<(usize, Vec<u8>)>> = words
+            .unwrap_or_default()
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|pair| Some((place(&pair[0])?, pair[1].clone())))
+            .collect();
         self.put(meant.unwrap_or_default(), now);
     }
 

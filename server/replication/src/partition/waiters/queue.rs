@@ -39,7 +39,7 @@ struct Waiter {
 }
 
 /// The commands that wait for a key, in one line for each kind of value that can serve them. Mostly there is one.
-type Queue = SmallVec<[(AttemptsFn, BTreeSet<u64>); 1]>;
+type Queue = SmallVec<(AttemptsFn, BTreeSet<u64>), 1>;
 
 fn line(queue: &mut Queue, worth: AttemptsFn) -> &mut BTreeSet<u64> {
     let at = queue.iter().position(|(other, _)| std::ptr::fn_addr_eq(*other, worth));
@@ -283,7 +283,7 @@ impl Waiters {
     }
 
     /// The lines of a key's queue. Each is named by the function that says what a value is worth to it.
-    pub fn lines(&self, key: &Awaited) -> SmallVec<[AttemptsFn; 1]> {
+    pub fn lines(&self, key: &Awaited) -> SmallVec<AttemptsFn, 1> {
         self.queues.get(key).map_or_else(SmallVec::new, |queue| queue.iter().map(|(worth, _)| *worth).collect())
     }
 
