@@ -7,7 +7,7 @@ import sys
 import unittest
 
 sys.dont_write_bytecode = True
-names = sys.argv[4:] or ["pages", "outages", "transactions", "locks", "querysets", "tags"]
+names = sys.argv[4:] or ["pages", "outages", "transactions", "locks", "querysets", "tenants", "tags"]
 result = unittest.main(module=None, argv=[sys.argv[0], *names], warnings="ignore", exit=False).result
 if not result.wasSuccessful():
     sys.exit(1)

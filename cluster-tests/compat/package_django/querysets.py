@@ -1,8 +1,10 @@
 """`fetch` tags a queryset with all of its tables, and with no others."""
 
+from functools import partial
+
 from asgiref.sync import async_to_sync
 from django.core.cache import cache
-from django.db import connection
+from django.db import connection, connections
 from django.db.models import BigIntegerField, Count, Exists, Func, OuterRef, Prefetch
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Concat, Now
@@ -12,7 +14,7 @@ from shop import Author, Book, Case, Overview, Poet, Shelf, sql, wait_for_feed
 
 
 def is_cached(queryset):
-    with CaptureQueriesContext(connection) as queries:
+    with CaptureQueriesContext(connections[queryset.db]) as queries:
         cache.fetch(queryset)
     return not queries
 
@@ -77,6 +79,43 @@ class Querysets(Case):
             self.assertEqual(cache.fetch(titles), ["Draft"])
             set_rollback(True)
         self.assertEqual(cache.fetch(titles), ["Notes"])
+
+    def test_a_transaction_takes_its_snapshot_after_the_lease(self):
+        books = Book.objects.using("repeatable")
+        with atomic("repeatable"):
+            cache.fetch(books)
+            self.assertNotEqual(sql("SHOW transaction_isolation", using="repeatable"), [("read committed",)])
+        self.assertTrue(is_cached(books))
+        with atomic():
+            cache.fetch(Book.objects.all())
+            sql("DELETE FROM shop_book")
+            set_rollback(True)
+        self.assertTrue(Book.objects.exists())
+
+    def test_a_table_is_cached_only_while_it_is_published(self):
+        sql("CREATE DATABASE unfollowed")
+        self.addCleanup(sql, "DROP DATABASE unfollowed WITH (FORCE)")
+        self.addCleanup(connections["unfollowed"].close)
+        run, shelves = partial(sql, using="unfollowed"), Shelf.objects.using("unfollowed")
+        run("CREATE TABLE shop_shelf (id serial PRIMARY KEY) PARTITION BY RANGE (id)")
+        run("CREATE TABLE all_shelves PARTITION OF shop_shelf DEFAULT")
+        with self.assertLogs("larder_cache") as logs:
+            for count in range(3):
+                self.assertEqual(len(cache.fetch(shelves)), count)
+                shelves.create()
+        self.assertEqual(["larder follow" in line for line in logs.output], [True])
+        # The application's own invalidations still reach what it computes from such a table.
+        for expected in (3, 3):
+            self.assertEqual(cache.get_or_set("shelves", lambda: len(cache.fetch(shelves))), expected)
+            shelves.create()
+        cache.invalidate(tags=["shop_shelf"])
+        self.assertNotIn("shelves", cache)
+        for tables in ("TABLE shop_shelf", "TABLE all_shelves", "ALL TABLES"):
+            run(f"CREATE PUBLICATION some_feed FOR {tables}")
+            self.assertEqual([is_cached(shelves), is_cached(shelves)], [False, True])
+            run("DROP PUBLICATION some_feed")
+            cache.invalidate(tags=["shop_shelf"])
+            self.assertEqual([is_cached(shelves), is_cached(shelves)], [False, False])
 
     def test_what_cannot_be_tagged_is_refused(self):
         from larder_cache.django import UntaggableError

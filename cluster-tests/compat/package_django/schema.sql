@@ -28,5 +28,14 @@ CREATE VIEW shop_overview AS SELECT id FROM shop_book;
 CREATE FUNCTION count_books() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM shop_book';
 CREATE FUNCTION add_shelf() RETURNS void LANGUAGE sql AS 'INSERT INTO shop_shelf DEFAULT VALUES';
 
+CREATE SCHEMA north;
+CREATE SCHEMA south;
+CREATE TABLE north.shop_note (id int PRIMARY KEY);
+CREATE TABLE south.shop_note (id int PRIMARY KEY);
+CREATE TABLE shop_folder (id int PRIMARY KEY, parent_id int, kind_id int, target_id int);
+CREATE TABLE shop_paper (id int PRIMARY KEY, tenant text, folder_id int);
+CREATE TABLE shop_folder_links (id serial PRIMARY KEY, folder_id int, paper_id int);
+CREATE TABLE django_content_type (id serial PRIMARY KEY, app_label text, model text);
+
 CREATE TABLE barrier (id uuid PRIMARY KEY);
 CREATE PUBLICATION larder FOR ALL TABLES;

@@ -38,11 +38,12 @@ settings.configure(
     DATABASES={
         "default": DATABASE,
         "repeatable": {**DATABASE, "OPTIONS": {"isolation_level": 3}},
+        "unfollowed": {**DATABASE, "NAME": "unfollowed"},
         "sqlite": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
     },
     LOGGING_CONFIG=None,
     ROOT_URLCONF="pages",
-    INSTALLED_APPS=["shop"],
+    INSTALLED_APPS=["django.contrib.contenttypes", "shop"],
     USE_TZ=True,
 )
 django.setup()

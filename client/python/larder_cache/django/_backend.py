@@ -218,14 +218,23 @@ class LarderCache(RedisCache):
         self, queryset: QuerySet[Any, T], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[T]:
         """Returns the results of a queryset, cached with the tags of all the tables that it reads."""
-        key, evaluate = _querysets.key_of(queryset), functools.partial(_querysets.evaluate, queryset)
+        transactions, key = watched(), _querysets.key_of(queryset)
         # A transaction reads its own writes.
-        if any(each.may_have_written and each.has_written() for each in watched()):
-            rows, tags = evaluate()
-            add_tags(tags)
-        else:
-            rows, _ = self.get_or_set(key, evaluate, timeout, version, result_tags=lambda result: result[1])
-        return rows
+        has_written = any(each.may_have_written and each.has_written() for each in transactions)
+        if key is None or has_written or self.get_backend_timeout(timeout) == 0:
+            uncached = _querysets.evaluate(queryset)
+            add_tags(uncached.tags)
+            return uncached.rows
+
+        def compute() -> tuple[list[T], list[Name]]:
+            result = _querysets.evaluate(queryset, key)
+            if not result.may_be_stored:
+                # The innermost computation is this one. Those around it have their own timeouts and tags.
+                enclosing()[-1].is_private = True
+            return result.rows, result.tags
+
+        rows, _ = self.get_or_set(key.name, compute, timeout, version, result_tags=lambda result: result[1])
+        return cast("list[T]", rows)
 
     def set(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -39,9 +40,15 @@ WHERE proname = ANY(%s::name[]) AND provolatile <> 'i' AND (provolatile = 'v'
   OR proname ~ '^(now|(statement|transaction)_timestamp|current_setting|connectby)$|_to_xml|^crosstab'
   OR pronamespace <> 'pg_catalog'::regnamespace AND lanname NOT IN ('c', 'internal'))"""
 
-_IS_PUBLISHED = """
-SELECT EXISTS (SELECT FROM pg_publication, pg_get_publication_tables(pubname::text) t
-  WHERE %s::oid IN (t.relid, pg_partition_root(t.relid)))"""
+# The last condition alone would do, but it lists all published tables.
+_UNPUBLISHED = """
+SELECT id FROM unnest(%s::int8[]) id WHERE CASE
+  WHEN EXISTS (SELECT FROM pg_publication WHERE puballtables) THEN false
+  WHEN EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id::oid) THEN false
+  ELSE NOT EXISTS (SELECT FROM pg_publication, pg_get_publication_tables(pubname::text) t
+    WHERE id::oid IN (t.relid, pg_partition_root(t.relid))) END"""
+
+_SESSION = "SELECT current_user::text, pg_catalog.current_schemas(false)::text"
 
 _KEY = """
 WITH RECURSIVE key AS (
@@ -55,8 +62,6 @@ WITH RECURSIVE key AS (
 SELECT attname, CASE typtype WHEN 'e' THEN 'text' ELSE typname END, typname = 'citext' OR collisdeterministic IS FALSE
 FROM key JOIN pg_type t ON t.oid = type AND typtype <> 'd' LEFT JOIN pg_collation c ON c.oid = attcollation
 ORDER BY place"""
-
-_checked_for_publication: set[tuple[str, int]] = set()
 
 
 class Relation(NamedTuple):
@@ -72,13 +77,9 @@ class Relation(NamedTuple):
     def is_named_by(self, parts: tuple[str, ...]) -> bool:
         return (self.schema, self.name) in (parts[:2], parts[1:3]) or (self.is_visible and parts[0] == self.name)
 
-    def check(self, connection: Any) -> None:
+    def check(self) -> None:
         if not self.is_table:
             raise UntaggableError(f"{self.table} is a view, or another relation whose changes cannot be published")
-        if (connection.alias, self.oid) not in _checked_for_publication:
-            _checked_for_publication.add((connection.alias, self.oid))
-            if not query(connection, _IS_PUBLISHED, self.oid)[0][0]:
-                logger.warning("%s is in no publication, so no feed invalidates its tags", self.table)
 
 
 class Column(NamedTuple):
@@ -98,11 +99,49 @@ def relations(connection: Any, names: Iterable[str]) -> list[Relation]:
     return [Relation(*row) for row in query(connection, _RELATIONS, list(names))]
 
 
+@functools.lru_cache(maxsize=4096)
+def warn_once(message: str) -> None:
+    logger.warning("%s", message)
+
+
+def are_published(connection: Any, tables: list[Relation]) -> bool:
+    """Whether a feed can see the changes of all these tables. Logs the remedy for the others."""
+    missing = {oid for (oid,) in query(connection, _UNPUBLISHED, [it.oid for it in tables])} if tables else set()
+    for table in tables:
+        if table.oid in missing:
+            warn_once(
+                f"{table.table} is in no publication, so no feed invalidates its tags, and fetch does not cache it: "
+                "add it to the publication of `larder follow`, or use get_or_set and invalidate it yourself"
+            )
+    return not missing
+
+
+def session_of(connection: Any) -> list[str]:
+    """The role and the schemas with which the application's next statement would run.
+
+    They cannot be remembered: functions and the driver's own cursors change them unseen. Libraries for tenants set them
+    when Django makes a cursor or calls its wrappers, so this query takes that way, except for the query log.
+    """
+    with connection.cursor() as cursor, connection.wrap_database_errors:
+        driver = connection.connection
+        # A snapshot from before the lease would keep the result from being stored. So the query does not begin the
+        # transaction, unless a wrapper other than the package's own may need that for a SET LOCAL.
+        is_ahead = not (driver.autocommit or driver.info.transaction_status or len(connection.execute_wrappers) > 1)
+        if is_ahead:
+            driver.autocommit = True
+        try:
+            connection.make_cursor(cursor.cursor).execute(_SESSION)
+            return list(cursor.fetchone())
+        finally:
+            if is_ahead and not driver.closed:
+                driver.autocommit = False
+
+
 def key_columns(connection: Any, relation: Relation) -> list[Column]:
     return [Column(*row) for row in query(connection, _KEY, relation.oid)]
 
 
-def tables_of(connection: Any, sql: str) -> set[str]:
+def tables_of(connection: Any, sql: str) -> list[Relation]:
     """The tables that SQL may read. Every name that could be a table counts, wherever it stands."""
     names, functions = set(), set()
     for token in _TOKEN.finditer(sql):
@@ -116,11 +155,11 @@ def tables_of(connection: Any, sql: str) -> set[str]:
             names.add(parts_of(token["name"]))
     if functions and (opaque := query(connection, _OPAQUE_FUNCTIONS, list(functions))):
         raise UntaggableError(f"no tag covers the result of {opaque[0][0]}()")
-    tables = set()
+    tables = []
     for relation in relations(connection, {part for parts in names for part in parts}):
         if any(map(relation.is_named_by, names)):
-            relation.check(connection)
+            relation.check()
             if relation.has_row_security:
                 raise UntaggableError(f"{relation.table} has row security, so its rows depend on the session")
-            tables.add(relation.table)
+            tables.append(relation)
     return tables

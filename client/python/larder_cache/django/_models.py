@@ -18,7 +18,7 @@ from django.db.models import Model
 
 from .._commands import Name
 from .._tags import float_text, interval_text, row_tag
-from ._catalog import Column, UntaggableError, key_columns, parts_of, relations
+from ._catalog import Column, UntaggableError, are_published, key_columns, parts_of, relations
 
 _NO_KEY: Any = object()
 
@@ -146,6 +146,9 @@ def _describe(alias: str, db_table: str) -> _Table:
     namesakes = relations(connection, parts[-1:])
     for relation in namesakes:
         if relation.is_visible if len(parts) == 1 else relation.schema == parts[-2]:
-            relation.check(connection)
+            relation.check()
+            # The application may invalidate these tags itself, so this only warns.
+            if (alias, connection.settings_dict["NAME"], db_table) not in _tables:
+                are_published(connection, [relation])
             return _Table(relation.table, key_columns(connection, relation), len(parts) == 1 and len(namesakes) > 1)
     raise UntaggableError(f"the table {db_table} does not exist")
