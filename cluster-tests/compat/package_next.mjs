@@ -170,8 +170,20 @@ const tests = {
       await warm(path);
       row.value = 'new';
       await invalidating(`next:_N_T_${path}`, () => post({ path }));
-      // Only the data of another route needs the record, which may be evicted.
-      if (route === 'static') assert.equal(await cache.del(`next:revalidated:_N_T_${path}`), 1);
+      assert.equal(await visit(two, path), 'new');
+    }
+  },
+
+  async 'revalidatePath reaches the data of another route after its record is evicted'() {
+    for (const chain of ['fetch', 'use-fetch']) {
+      const row = newRow();
+      const path = `/static/${chain}-${row.id}`;
+      await warm(`/dynamic/${chain}-${row.id}`);
+      await warm(path);
+      assert.equal(row.queries, 1);
+      row.value = 'new';
+      await invalidating(`next:_N_T_${path}`, () => post({ path }));
+      await cache.del(await cache.keys('next:revalidat*'));
       assert.equal(await visit(two, path), 'new');
     }
   },

@@ -347,6 +347,37 @@ const handlers = {
     assert.equal(await new One().get('/a', from('/second')), null);
   },
 
+  async 'a revalidation holds after its record is evicted'(fixture) {
+    const [One, Two] = servers(fixture);
+    const from = (path) => ({ kind: 'FETCH', softTags: [`_N_T_${path}`] });
+    // Other requests may write new records before the reader comes.
+    for (const meanwhile of [() => {}, () => new One().revalidateTag('another'), () => new One().get('/b', PAGE)]) {
+      await render(new One(), from('/first'), fetched('old'), { fetchCache: true });
+      await new Two().revalidateTag('_N_T_/second');
+      assert.ok(await other.del(await other.keys(`${fixture.key}revalidat*`)));
+      await meanwhile();
+      assert.ok(await new Two().get('/a', from('/first')));
+      await render(new Two(), from('/second'), fetched('new'), { fetchCache: true });
+      assert.deepEqual((await new One().get('/a', from('/third'))).value, fetched('new'));
+      await invalidate(other, { keys: [`${fixture.key}fetch:/a`] });
+    }
+  },
+
+  async 'the records of revalidations are bounded, and have the prefix of the client'(fixture) {
+    const client = await fixture.connect(PORTS[0], { keyPrefix: fixture.key });
+    const [One] = servers(fixture, { connect: () => client, prefix: 'app:' });
+    const key = `${fixture.key}app:revalidations`;
+    await render(new One(), { kind: 'FETCH' }, fetched('old'), { fetchCache: true });
+    assert.equal(await other.hlen(key), 1);
+    for (let part = 0; part < 9; part++) {
+      await other.hset(key, Array.from({ length: 11_111 }, (_, at) => [`${part}:${at}`, 0]).flat());
+    }
+    await new One().revalidateTag('_N_T_/second');
+    assert.equal(await other.exists(key), 0);
+    assert.equal(await new One().get('/a', { kind: 'FETCH', softTags: ['_N_T_/second'] }), null);
+    await other.del(key);
+  },
+
   async 'a page is not stored with a stale fetch, nor with the path of the route that fetched'(fixture) {
     const [One, Two] = servers(fixture);
     const context = { kind: 'FETCH', tags: [fixture.tag], softTags: ['_N_T_/first'] };
@@ -371,7 +402,7 @@ const handlers = {
     const context = { kind: 'FETCH', softTags: ['_N_T_/first'] };
     await render(new One(), context, fetched('old'), { fetchCache: true });
     await new Two().revalidateTag('_N_T_/first');
-    assert.equal(await other.del(`${fixture.key}revalidated:_N_T_/first`), 1);
+    assert.equal(await other.del(`${fixture.key}revalidations`), 1);
     await render(new One(), context, fetched('new'), { fetchCache: true });
     await invalidate(other, { tags: [`${fixture.key}_N_T_/first`] });
     assert.equal(await new Two().get('/a', { kind: 'FETCH' }), null);
@@ -404,7 +435,7 @@ const handlers = {
   },
 
   async 'a lookup that fails halfway releases its lease'(fixture) {
-    const callBuffer = (name, ...words) => (name === 'CACHE.MGET' ? fail() : other.callBuffer(name, ...words));
+    const callBuffer = (name, ...words) => (name === 'hmget' ? fail() : other.callBuffer(name, ...words));
     const [[One], [Failing]] = [servers(fixture), servers(fixture, { connect: () => ({ callBuffer }), onError() {} })];
     await render(new One(), { kind: 'FETCH', tags: [fixture.tag] }, fetched('a'), { fetchCache: true });
     await new One().revalidateTag(fixture.tag, MAX);

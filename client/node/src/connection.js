@@ -125,6 +125,8 @@ function counted(option, list) {
 export class Connection {
   #send;
   #keyPrefix;
+  /** What the client does not add by itself to the key of a command of Redis. */
+  #hashPrefix;
   /** Orders the starts of calls and of lookups. */
   #order = 0;
   /** @type {Map<string, { sent: number, reply: Promise<Reply> }>} */
@@ -148,6 +150,7 @@ export class Connection {
     };
     // The clients add their prefix only to the commands that they know.
     this.#keyPrefix = String(/** @type {any} */ (client).options?.keyPrefix ?? '');
+    this.#hashPrefix = 'callBuffer' in client ? '' : this.#keyPrefix;
   }
 
   /**
@@ -229,14 +232,13 @@ export class Connection {
   }
 
   /**
-   * The values of keys, without leases.
-   * @param {string[]} keys
-   * @returns {Promise<Array<Buffer | null>>}
+   * Sends a command whose only key is its first argument.
+   * @param {'hmget' | 'hset' | 'hsetnx' | 'hlen' | 'unlink'} command In lower case, as ioredis 5 knows it.
+   * @param {string} key
+   * @param {string[]} words
    */
-  async values(keys) {
-    if (keys.length === 0) return [];
-    const replies = await this.#send(['CACHE.MGET', String(keys.length), ...keys.map((key) => this.#keyPrefix + key)]);
-    return replies.map((/** @type {Array<Buffer | null>} */ reply) => reply[1]);
+  onHash(command, key, words = []) {
+    return this.#send([command, this.#hashPrefix + key, ...words]);
   }
 
   /**

@@ -1,7 +1,7 @@
 // The entries of Next.js in Larder, for both handlers.
 //
 // An entry has the tags and paths of the request that stored it. Another route may read the same data with others. For
-// those, a revalidation also records its time in a key, which a read compares with the entry's.
+// those, a revalidation also records its time, which a read compares with the entry's.
 
 import { createHash } from 'node:crypto';
 import { readFileSync } from 'node:fs';
@@ -11,6 +11,7 @@ import { Connection, LEASE_MS_MAX, STALE_MS_MAX, milliseconds, warn, within } fr
 import { Inputs } from '../inputs.js';
 import { cut } from '../tags.js';
 import { Lease } from './lease.js';
+import { Revalidations } from './revalidations.js';
 
 /** @import * as api from '../../types/next.js' */
 /** @import { Input } from '../inputs.js' */
@@ -20,6 +21,7 @@ import { Lease } from './lease.js';
  * @property {api.CacheControl} [cacheControl]
  * @property {string[]} tags
  * @property {number} startedMs When its computation began.
+ * @property {string} [epoch] That of the revalidations, before its computation.
  * @property {string[]} [lineages] What its readers inherit, in place of the lineage of its key.
  * @property {boolean} [isStale] Whether it was computed from a stale input.
  */
@@ -28,12 +30,11 @@ import { Lease } from './lease.js';
  * @property {Entry} [entry] What the request may use.
  * @property {Input} [input] What the entry is to a computation that uses it.
  * @property {Lease} [lease] Present if the request has to render.
+ * @property {string} [epoch] That of the revalidations, for the render.
  */
 
 const PATH_TAG_START = '_N_T_';
 const WEEK_MS = 7 * 86_400_000;
-/** Covers the time from the start of a computation until its entry is stored. */
-const RECORD_MARGIN_MS = 2 * LEASE_MS_MAX;
 const UNSTORED_KEYS_MAX = 10_000;
 
 /** @param {string[]} tags */
@@ -130,9 +131,8 @@ export class Store {
     return [...new Set([...tags.map((tag) => this.#tag(tag)), ...decodedTags(tags)])];
   }
 
-  /** @param {string} tag */
-  #recordKey(tag) {
-    return `${this.prefix}revalidated:${tag}`;
+  async #revalidations() {
+    return new Revalidations(await this.connection(), this.prefix);
   }
 
   /**
@@ -150,10 +150,11 @@ export class Store {
       const lease = token ? new Lease(connection, key, token) : undefined;
       try {
         await lease?.prepare(this);
+        const epoch = lease && (await (await this.#revalidations()).epoch());
         if (!value) {
           // A token after a wait follows an invalidation or a lease that ran out. This render will show which.
           if (hasWaited || (!token && waitMs > 0)) this.#noteUnstored(key, token ? this.waitMs : 0);
-          return { lease };
+          return { lease, epoch };
         }
         this.#unstored.delete(key);
         const entry = this.#decode(key, value);
@@ -164,7 +165,7 @@ export class Store {
           await connection.invalidate({ keys: [key], stale: true });
         } else {
           const lineages = entry.lineages ?? (lineage ? [lineage] : []);
-          return { entry, input: { lineages, isStale: state !== 'hit' || entry.isStale }, lease };
+          return { entry, input: { lineages, isStale: state !== 'hit' || entry.isStale }, lease, epoch };
         }
       } catch (error) {
         lease?.release().catch((failure) => this.onError(failure, key));
@@ -199,15 +200,14 @@ export class Store {
   }
 
   /**
-   * Whether one of the tags that the server does not know for this entry was revalidated after it.
+   * Whether one of the tags that the server does not know for this entry may have been revalidated after it.
    * @param {Entry} entry
    * @param {string[]} tags
    */
   async #isRevalidated(entry, tags) {
     const known = new Set(entry.tags);
     const others = [...new Set(tags)].filter((tag) => !known.has(tag));
-    const times = await (await this.connection()).values(others.map((tag) => this.#recordKey(tag)));
-    return times.some((time) => time && Number(time.toString()) >= entry.startedMs);
+    return (await this.#revalidations()).mayInclude(others, entry);
   }
 
   /**
@@ -217,7 +217,7 @@ export class Store {
    * @param {Inputs} given
    * @param {Found} found What the lookup before the render has found.
    */
-  async write(key, entry, given, { lease, entry: previous, input }) {
+  async write(key, entry, given, { lease, epoch, entry: previous, input }) {
     const connection = await this.connection();
     // A stale entry whose every refresh meets a stale input would never change. So the result replaces it, as stale.
     const isStale = given.isStale && !!input?.isStale;
@@ -228,7 +228,7 @@ export class Store {
     }
     try {
       const lineages = await lease?.lineages(this.tags(withoutPaths(entry.tags)), inputs);
-      const stored = { ...entry, lineages, isStale };
+      const stored = { ...entry, epoch, lineages, isStale };
       const options = { token: lease?.token, tags: this.tags(entry.tags), inputs, ...lifetime(stored, this.maxAgeMs) };
       const isStored = await connection.store(key, serialize(stored), options);
       this.#unstored.delete(key);
@@ -257,10 +257,9 @@ export class Store {
     // The server keeps a stale entry for the entry's own period. If the profile allows less, the entry goes at once.
     const stale = !!durations && (durations.expire ?? Infinity) * 1000 >= this.maxAgeMs;
     const connection = await this.connection();
-    const [now, ttlMs] = [String(Date.now()), 2 * this.maxAgeMs + RECORD_MARGIN_MS];
     // The records come first, so that an invalidated page is not rendered again from its old data.
     try {
-      await Promise.all(tags.map((tag) => connection.store(this.#recordKey(tag), now, { ttlMs })));
+      await (await this.#revalidations()).record(tags);
     } finally {
       await connection.invalidate({ tags: this.tags(tags), stale });
     }
