@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// It reads only catalogs, because functions such as `pg_get_publication_tables` lock the tables. `to_jsonb` reads the
 /// columns that older versions lack. The versions contain the `xmin` of catalog rows, which also shows a change that
 /// was undone. The row type stands for the table's name, since the row in `pg_class` changes with each GRANT.
+/// `labels` covers the enums of a row type, also through arrays, domains and composite types.
 ///
 /// No subquery looks up `inhparent`: where few tables have many partitions, each lookup scans all of `pg_inherits`.
 const DESCRIBE: &str = "
@@ -32,11 +33,21 @@ family (oid) AS (
   UNION SELECT oid FROM relations JOIN wanted USING (name)
   UNION SELECT relative FROM family JOIN (SELECT inhparent, inhrelid FROM pg_inherits
     UNION ALL SELECT inhrelid, inhparent FROM pg_inherits) links (oid, relative) USING (oid)),
+enum_uses (type, enum) AS (
+  SELECT DISTINCT enumtypid, enumtypid FROM pg_enum
+  UNION SELECT coalesce(reltype, objid), enum FROM enum_uses
+    JOIN pg_depend ON (refclassid, refobjid) = ('pg_type'::regclass, type)
+    LEFT JOIN pg_class c ON (classid, objid) = ('pg_class'::regclass, c.oid)
+    WHERE classid IN ('pg_type'::regclass, 'pg_class'::regclass)),
+labels (reltype, versions) AS (
+  SELECT type, string_agg(e.xmin::text, ',' ORDER BY e.oid) FROM enum_uses JOIN pg_enum e ON enumtypid = enum
+  GROUP BY type),
 described AS (
-  SELECT *, (oid, relfilenode, relhassubclass, schema_version, (SELECT xmin FROM pg_type WHERE oid = reltype),
+  SELECT c.*, (oid, relfilenode, relhassubclass, schema_version, (SELECT xmin FROM pg_type WHERE oid = reltype),
     ARRAY(SELECT xmin FROM pg_inherits WHERE inhrelid = c.oid ORDER BY inhseqno),
-    ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum))::text AS version
-  FROM relations c WHERE oid IN (TABLE family)),
+    ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum))::text
+    || coalesce(versions, '') AS version
+  FROM relations c LEFT JOIN labels USING (reltype) WHERE oid IN (TABLE family)),
 summary (hash) AS MATERIALIZED (SELECT encode(sha256(convert_to((
   ARRAY(SELECT (oid, xmin) FROM pg_publication ORDER BY oid),
   ARRAY(SELECT DISTINCT id FROM entries ORDER BY id),

@@ -82,6 +82,12 @@ fn ddl_is_noticed_even_if_it_was_undone() {
         ),
         ("events:2", "CREATE TABLE brief PARTITION OF events DEFAULT; INSERT INTO events VALUES (2); DROP TABLE brief"),
     ];
+    site.postgres
+        .sql("CREATE TYPE state AS ENUM ('new'); CREATE DOMAIN states AS state[]; ALTER TABLE orders ADD s states");
+    cases.push((
+        "orders:1",
+        "ALTER TYPE state RENAME VALUE 'new' TO 'old'; ALTER TYPE state RENAME VALUE 'old' TO 'new'",
+    ));
     if site.postgres.version() >= 15 {
         site.postgres.sql("CREATE SCHEMA s CREATE TABLE t (id int PRIMARY KEY)");
         site.postgres.sql("ALTER PUBLICATION larder ADD TABLES IN SCHEMA s");
