@@ -10,9 +10,10 @@ use std::io::{self, ErrorKind, Write};
 
 /// The limit for the replies of one request, as they are sent.
 const BYTES_MAX: usize = 32 << 20;
-/// A reply of this length is kept even beyond the limit, so that the outcome of a write is not lost.
+/// A reply of this length is kept even beyond the limit.
 const SHORT_BYTES: usize = 256;
 const TOO_LONG: &[u8] = b"-ERR the command has run, but its reply does not fit into the response\r\n";
+const NOT_RUN: &[u8] = b"-ERR the command was not run, since the response is full\r\n";
 
 /// How a response holds strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +45,21 @@ pub struct Replies {
     endpoint: Endpoint,
     count: usize,
     has_error: bool,
+    is_overdrawn: bool,
     bytes_max: usize,
 }
 
 impl Replies {
     pub fn new(endpoint: Endpoint, encoding: Encoding) -> Self {
-        Self { body: Bounded::default(), encoding, endpoint, count: 0, has_error: false, bytes_max: BYTES_MAX }
+        Self {
+            body: Bounded::default(),
+            encoding,
+            endpoint,
+            count: 0,
+            has_error: false,
+            is_overdrawn: false,
+            bytes_max: BYTES_MAX,
+        }
     }
 
     /// Lowers the limit for the replies, unless `bytes` is 0.
@@ -68,17 +78,30 @@ impl Replies {
         self.body.bytes.len()
     }
 
-    /// Appends the reply to one command, or an error if it does not fit.
-    pub fn push(&mut self, reply: &[u8]) {
+    /// Whether the reply to a write has exceeded the limit. No further command may run then.
+    pub fn is_overdrawn(&self) -> bool {
+        self.is_overdrawn
+    }
+
+    /// Refuses the commands that have no reply yet, of `count` in all.
+    pub fn refuse_rest(&mut self, count: usize) {
+        (self.count..count).for_each(|_| self.push(NOT_RUN, false));
+    }
+
+    /// Appends the reply to one command, or an error if it does not fit. The reply to a command that `writes` is always
+    /// kept, since it may have the only copy of what that has removed.
+    pub fn push(&mut self, reply: &[u8], writes: bool) {
         if self.is_json_array() {
             self.body.bytes.push(if self.count == 0 { b'[' } else { b',' });
         }
         self.count += 1;
         let mark = self.body.bytes.len();
-        self.body.bytes_max = self.bytes_max.max(mark + SHORT_BYTES);
+        let bytes_max = self.bytes_max.max(mark + SHORT_BYTES);
+        self.body.bytes_max = if writes { usize::MAX } else { bytes_max };
         for reply in [reply, TOO_LONG] {
             self.has_error |= reply.starts_with(b"-");
             if self.write(reply).is_ok() {
+                self.is_overdrawn |= self.body.bytes.len() > bytes_max;
                 return;
             }
             self.body.bytes.truncate(mark);
@@ -190,7 +213,7 @@ mod tests {
 
     fn body(endpoint: Endpoint, encoding: Encoding, all: &[&[u8]]) -> String {
         let mut replies = Replies::new(endpoint, encoding);
-        all.iter().for_each(|reply| replies.push(reply));
+        all.iter().for_each(|reply| replies.push(reply, false));
         String::from_utf8(replies.into_body()).unwrap()
     }
 

@@ -40,7 +40,7 @@ fn translate_reply(bytes: &[u8]) {
     let reply = scan::reply_len(bytes).ok().flatten().map_or(bytes, |length| &bytes[..length]);
     for encoding in [Encoding::Text, Encoding::Base64] {
         let mut replies = Replies::new(Endpoint::Pipeline, encoding);
-        replies.push(reply);
+        replies.push(reply, false);
         serde_json::from_slice::<IgnoredAny>(&replies.into_body()).expect("JSON");
     }
 }

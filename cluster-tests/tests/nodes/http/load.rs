@@ -63,4 +63,11 @@ fn unread_responses_count_against_the_limits_of_clients() {
     expect(node, "GET /config/set/client-output-buffer-limit/normal%201mb%200%200", &[ANN], "", OK);
     let replies = r#"200 [{"result":1},{"error":"ERR the command has run"#;
     expect(node, "POST /pipeline", &[ANN], r#"[["INCR","n"],["GETRANGE","k",0,2000000]]"#, replies);
+
+    // The reply to a write may have the only copy of the data.
+    let (take, value) = (r#"[["GETRANGE","v",0,-1],["DEL","v"]]"#, "v".repeat(2_000_000));
+    for (path, body) in [("POST /multi-exec", take), ("POST /pipeline", r#"[["GETDEL","v"]]"#)] {
+        client.command(&[b"SET", b"v", value.as_bytes()]).unwrap();
+        expect(node, path, &[ANN], body, &format!(r#"200 [{{"result":"{value}"}}"#));
+    }
 }

@@ -17,7 +17,8 @@ use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
 use larder_engine::node::session::Session;
 use larder_engine::services::access;
-use larder_protocol::{CommandBatch, Limits, ReplyBuffer, RequestDecoder, scan};
+use larder_engine::spec::lookup::{CommandEntry, Lookup};
+use larder_protocol::{Args, CommandBatch, Flags, Limits, ReplyBuffer, RequestDecoder, scan};
 use larder_rest::{Endpoint, Login, Replies, Request, events};
 use larder_telemetry::{ClaimedConnection, ConnectionHandle, HttpConnection, HttpResponse, Refusal, SpareCapacity};
 use memory::{Permit, ResponseMemory};
@@ -139,6 +140,9 @@ async fn serve(mut call: Box<Call>, mut request: Request) -> Result<HttpResponse
     } else {
         execute(&mut call, &batches, &mut replies).await?;
     }
+    if replies.is_overdrawn() {
+        replies.refuse_rest(commands.count());
+    }
     // Replies are missing if the node stops, or the client was killed.
     if replies.count() != commands.count() {
         return Err(closed());
@@ -191,7 +195,8 @@ async fn execute(call: &mut Call, batches: &[Batch<'_>], replies: &mut Replies) 
     call.visit.executor.continue_pipeline(true);
     for commands @ (input, batch) in batches {
         let (mut at, scan) = (0, batch.iter(input).next().and_then(typed_scan::plain_scan));
-        while at < batch.len() && !call.visit.executor.is_closing() {
+        let mut writes = batch.iter(input).map(may_write);
+        while at < batch.len() && !call.visit.executor.is_closing() && !replies.is_overdrawn() {
             if replies.count() > 0 {
                 // A long pipeline must not keep the core.
                 tokio::task::yield_now().await;
@@ -204,11 +209,16 @@ async fn execute(call: &mut Call, batches: &[Batch<'_>], replies: &mut Replies) 
                 }
                 None => at = call.step(commands, at, &mut output).await?,
             }
-            each_reply(&output).for_each(|reply| replies.push(reply));
+            each_reply(&output).for_each(|reply| replies.push(reply, writes.next().unwrap_or(true)));
             call.memory.set(replies.bytes());
         }
     }
     Ok(())
+}
+
+fn may_write(args: Args<'_>) -> bool {
+    let is_writer = |it: &CommandEntry| it.is_write() || it.spec.runs_scripts && !it.has(Flags::READONLY);
+    Lookup::for_clients().find(args).is_ok_and(is_writer)
 }
 
 fn each_reply(output: &ReplyBuffer) -> impl Iterator<Item = &[u8]> {
@@ -234,7 +244,8 @@ async fn transact(call: &mut Call, batches: &[Batch<'_>], replies: &mut Replies)
     if let Some(error) = error_of(reply.as_slice()) {
         return Err(Refusal::new(400, cause.map_or(error.clone(), |cause| format!("{error} {cause}"))));
     }
-    scan::elements(reply.as_slice()).into_iter().flatten().flatten().for_each(|reply| replies.push(reply));
+    let writes = batches.iter().any(|(input, batch)| batch.iter(input).any(may_write));
+    scan::elements(reply.as_slice()).into_iter().flatten().flatten().for_each(|reply| replies.push(reply, writes));
     call.memory.set(replies.bytes());
     Ok(())
 }

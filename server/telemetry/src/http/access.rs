@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn the_token_is_a_bearer_token_or_a_password() {
         let admitted = |authorization: &str| {
-            let value = HeaderValue::from_str(authorization).unwrap();
+            let value = HeaderValue::from_bytes(authorization.as_bytes()).unwrap();
             carries("open sesame", &[(AUTHORIZATION, value)].into_iter().collect())
         };
         assert!(carries("", &HeaderMap::new()) && !carries("open sesame", &HeaderMap::new()));
