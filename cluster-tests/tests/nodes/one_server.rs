@@ -2,6 +2,7 @@
 //! replica.
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
+use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -66,6 +67,18 @@ fn no_write_takes_effect_after_a_pause_is_acknowledged() {
         }
     }
     assert_eq!(client.words("GET n").unwrap().text(), "2000");
+}
+
+#[test]
+fn a_pause_is_acknowledged_only_when_no_silent_node_leads() {
+    let cluster = Cluster::start(3, &["--replicas", "1"]);
+    cluster.wait_balanced();
+    let mut client = Client::connect(cluster[0].address(), LIMIT).unwrap();
+    cluster[2].signal(Signal::STOP);
+    let reply = client.say("CLIENT PAUSE 600000 WRITE");
+    let leaders = cluster.leaders(0).unwrap();
+    cluster[2].signal(Signal::CONT);
+    assert!(reply != "OK" || leaders.iter().all(|range| range.ports[0] != cluster[2].ports().cluster), "{leaders:?}");
 }
 
 #[test]

@@ -5,6 +5,8 @@ use crate::client::PortKind;
 use crate::client::pause::PauseKind;
 use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
+use futures::future::OptionFuture;
+use larder_base::ids::NodeNo;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -19,15 +21,20 @@ fn is_everywhere(port: PortKind) -> bool {
     port == PortKind::Client
 }
 
-/// Exchanges the state with the nodes that can be reached. Returns how many writes they have in flight.
-pub async fn synchronize(node: &dyn NodePort) -> u64 {
+/// Exchanges the state with the nodes that can be reached. Returns whether writes may be in flight: at one of them, or
+/// at a leader that has not answered.
+pub async fn synchronize(node: &dyn NodePort) -> bool {
     let pause = &node.clients().pause;
-    let Some(replies) = node.ask_other_nodes(&PeerRequest::Pause(pause.cluster_state())) else { return 0 };
-    let in_flight = |mut reply: Bytes| {
+    let replies = OptionFuture::from(node.ask_other_nodes(&PeerRequest::Pause(pause.cluster_state()))).await;
+    let read = |mut reply: Bytes| {
         pause.merge(ClusterPause::read(&mut reply)?);
-        reply.try_get_u64_le().ok()
+        // A node of the previous release does not name itself.
+        Some((reply.try_get_u64_le().ok()?, reply.try_get_u32_le().ok().map(NodeNo)))
     };
-    replies.await.into_iter().filter_map(in_flight).fold(0, u64::saturating_add)
+    let (writers, nodes): (Vec<u64>, Vec<_>) = replies.into_iter().flatten().filter_map(read).unzip();
+    let topology = node.topology();
+    let has_answered = |leader| leader == topology.me || nodes.iter().any(|node| node.is_none_or(|it| it == leader));
+    writers.iter().any(|count| *count > 0) || !topology.owners.iter().filter_map(|it| it.leader).all(has_answered)
 }
 
 /// Merges the state that a peer has sent, and returns the reply for its [`synchronize`].
@@ -36,6 +43,7 @@ pub fn merge_and_report(node: &dyn NodePort, theirs: ClusterPause) -> Bytes {
     pause.merge(theirs);
     pause.cluster_state().write(&mut reply);
     reply.put_u64_le(pause.writers());
+    reply.put_u32_le(node.topology().me.0);
     reply.into()
 }
 
@@ -60,8 +68,8 @@ pub async fn begin(node: &dyn NodePort, port: PortKind, kind: PauseKind, ms: u64
 pub async fn drain(node: &dyn NodePort, port: PortKind) -> bool {
     let (pause, everywhere, begun) = (&node.clients().pause, is_everywhere(port), Instant::now());
     while pause.holds(true) {
-        let elsewhere = if everywhere { synchronize(node).await } else { 0 };
-        if elsewhere == 0 && pause.writers() == 0 {
+        let are_writes_elsewhere = everywhere && synchronize(node).await;
+        if !are_writes_elsewhere && pause.writers() == 0 {
             if everywhere {
                 pause.change(|state| state.cluster.forwarded = state.cluster.writes);
                 synchronize(node).await;
