@@ -6,6 +6,8 @@ use larder_base::layout::Pattern;
 pub const SETTING: &str = "maxmemory-protect";
 /// Stands for all presets of job queues.
 pub const QUEUES: &str = "@queues";
+/// The presets that the default policy and memcached's `flush_all` spare.
+pub const SPARED: &str = "@queues @langgraph";
 const RULES_MAX: usize = 256;
 
 /// The patterns, each with the name of its rule: its preset, or else its own text.

@@ -8,7 +8,7 @@ use crate::batch::Failure;
 use futures::future::BoxFuture;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, DatabaseNo};
-use larder_config::protection::{self, QUEUES};
+use larder_config::protection::{self, SPARED};
 use larder_config::setting;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_keyspace::cache::{Invalidation, Target};
@@ -36,7 +36,7 @@ impl CacheSteps {
     /// Spares protected keys and those of job queues. Their patterns travel in the log, so that all replicas agree.
     async fn flush_strings(&self, sender: Sender) -> Result<(), StepFailure> {
         let protected = self.router.node.settings().get(setting!("maxmemory-protect"));
-        let rules = [&protected[..], QUEUES].into_iter().flat_map(protection::parse).flatten();
+        let rules = [&protected[..], SPARED].into_iter().flat_map(protection::parse).flatten();
         let target = Target::strings(rules.map(|(_, pattern)| pattern));
         self.invalidate(sender, &Invalidation::new(target, false)).await
     }

@@ -1,7 +1,7 @@
 //! Notices the eviction of keys that look like parts of queues, so that status can advise `maxmemory-protect`.
 
 use larder_base::layout::{PATTERN_BYTES_MAX, Pattern};
-use larder_config::protection::{self, QUEUES};
+use larder_config::protection::{self, QUEUES, SPARED};
 use larder_engine::node::protection::EvictedQueues;
 use larder_keyspace::ProtectionRules;
 use larder_keyspace::collections::CollectionKind;
@@ -11,15 +11,14 @@ use std::sync::{Arc, LazyLock};
 
 const MINUTE_NS: u64 = 60_000_000_000;
 
-/// The patterns of `@queues`.
-pub(super) fn queue_keys() -> Option<&'static Arc<ProtectionRules>> {
-    static RULES: LazyLock<Option<Arc<ProtectionRules>>> =
-        LazyLock::new(|| ProtectionRules::new(protection::parse(QUEUES).ok()?));
-    RULES.as_ref()
-}
+type Rules = LazyLock<Option<Arc<ProtectionRules>>>;
+
+/// The patterns that the default policy spares.
+pub(super) static SPARED_KEYS: Rules = LazyLock::new(|| ProtectionRules::new(protection::parse(SPARED).ok()?));
+static QUEUE_KEYS: Rules = LazyLock::new(|| ProtectionRules::new(protection::parse(QUEUES).ok()?));
 
 fn is_in_preset(key: &[u8]) -> bool {
-    queue_keys().is_some_and(|rules| rules.rule_of(key).is_some())
+    QUEUE_KEYS.as_ref().is_some_and(|rules| rules.rule_of(key).is_some())
 }
 
 #[derive(Default)]

@@ -206,7 +206,7 @@ impl Maintenance {
             (quota.database, needed(quota.policy, limited || quota.limit_bytes != 0))
         });
         let mut applied_policies = self.applied_policies.lock();
-        let (protection, queues) = (self.protection(), evicted_queues::queue_keys().cloned());
+        let (protection, queues) = (self.protection(), evicted_queues::SPARED_KEYS.clone());
         let wanted = (Policies { common: needed(policy, limited), own: own.collect(), protection, queues }, lfu);
         if *applied_policies != wanted {
             applied_policies.clone_from(&wanted);
