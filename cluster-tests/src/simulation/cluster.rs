@@ -10,6 +10,7 @@ use super::judge::{Event, Scene};
 use super::metadata::MetadataGroup;
 use super::network::{Network, NetworkConditions, below};
 use super::node::{self, Connection, Identity, Node, NodeSettings};
+use super::pubsub::Chat;
 use super::runtime::{ENV, MachineClock, Pid, current, ms, sleep, spawn_on};
 use crate::linearizability::{
     History, Operation, Outcome, PairInput, PairOutput, QueueInput, QueueOutput, StringInput,
@@ -52,6 +53,7 @@ pub struct Cluster {
     queues: Mutex<History<QueueInput, QueueOutput>>,
     groups: Mutex<History<GroupInput, GroupOutput>>,
     uses: Mutex<Vec<CacheHit>>,
+    pub(super) chat: Mutex<Chat>,
     connections: AtomicU64,
     disks: AtomicU64,
     over: AtomicBool,
@@ -87,6 +89,7 @@ impl Cluster {
             queues: Mutex::default(),
             groups: Mutex::default(),
             uses: Mutex::default(),
+            chat: Mutex::default(),
             connections: AtomicU64::new(0),
             disks: AtomicU64::new(0),
             over: AtomicBool::new(false),
@@ -101,6 +104,11 @@ impl Cluster {
             }
         });
         cluster
+    }
+
+    /// The feature level with which the run began.
+    pub fn initial_level(&self) -> FeatureLevel {
+        self.settings.level
     }
 
     /// Adds a machine with an empty disk and starts it.

@@ -198,6 +198,7 @@ impl Disk {
     /// Stops the node's replicas and writes its last checkpoint, as `app::ending` does. Runs in the node's own process.
     pub async fn shut_down(&self, member: &Member<Sim>) {
         member.stop_replicas().await;
+        member.messages.stop().await;
         // A snapshot may still be on its way.
         let partitions = member.routes.partitions();
         while partitions

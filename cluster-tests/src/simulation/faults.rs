@@ -6,7 +6,8 @@ use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
 use super::{
-    absences, cluster_clients, full_cache, operator, outages, panics, power, restarts, saved_keys, slowness, timed,
+    absences, cluster_clients, full_cache, operator, outages, panics, power, pubsub, restarts, saved_keys, slowness,
+    timed,
 };
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
@@ -44,6 +45,8 @@ factors! {
         CutOff: "cut-off", 65;
         /// A leader is cut off while it has an entry in flight.
         CutLeader: "cut-leader", 65;
+        /// A node is paused or cut off for longer than messages are kept for it, and may crash meanwhile.
+        LongSilence: "long-silence", 20;
         /// A wall clock jumps.
         ClockJump: "clock-jump", 65;
         /// A machine's clocks run at another rate.
@@ -283,6 +286,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Slow => slow_down(cluster, no, pid),
         Fault::CutOneWay | Fault::CutPair | Fault::CutOff => cut(cluster, fault, no),
         Fault::CutLeader => timed::cut_off(cluster).await,
+        Fault::LongSilence => pubsub::silence(cluster, index, no, pid).await,
         Fault::ClockJump => jump_clock(cluster, no, pid),
         Fault::ClockDrift => drift_clock(cluster, no, pid),
         Fault::Transfer => transfer(cluster),

@@ -246,6 +246,10 @@ impl Node {
             // The change logs take their size from it.
             port.settings().set(&[("maxmemory".into(), settings.memory_bytes.to_string())]).expect("a valid limit");
         }
+        if settings.sends_invalidations {
+            port.settings().set(&[("notify-keyspace-events".into(), "K$".into())]).expect("valid classes");
+            port.settings_changed();
+        }
         if settings.sends_invalidations || settings.migrates {
             spawn(member.messages.serve(&port));
             spawn(watchdog::run(Arc::downgrade(&port)));
@@ -368,6 +372,7 @@ async fn next_input(
         let Some(inbox) = client.inbox() else { return incoming.recv().await };
         tokio::select! {
             biased;
+            () = client.until_interrupted() => return None,
             () = inbox.arrives() => {
                 let mut out = ReplyBuffer::new(ProtocolVersion::Resp3);
                 inbox.take(&mut out, usize::MAX);

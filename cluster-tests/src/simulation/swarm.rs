@@ -222,6 +222,7 @@ const NEEDS: &[(Factors, &[Feature])] = &[
     (faults(RESTART_FAULTS).union(faults(&[Fault::PlannedOutage])), PERSISTENCE),
     (Factors::of(&[Feature::Protection], &[Fault::FullMemory]).union(faults(FULL_CACHES)), &[Feature::MemoryLimit]),
     (faults(&[Fault::ClockJump, Fault::ClockDrift]), &[Feature::ClockSkew]),
+    (faults(&[Fault::LongSilence]), &[Feature::ClientCaches]),
 ];
 
 /// Faults that leave every node reachable.

@@ -2,6 +2,8 @@
 
 mod commits;
 mod failures;
+mod gaps;
+mod invalidations;
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use rustix::process::Signal;

@@ -152,6 +152,10 @@ impl FeatureLevel {
     pub const ESCAPED_PARAMETERS: Self = Self(6);
     /// memcached's `flush_all` invalidates only cached strings, and the metadata group keeps the time of a delayed one.
     pub const STRING_FLUSHES: Self = Self(6);
+    /// The cluster bus sends batches again and reports gaps, and log entries name the channels of their messages.
+    pub const RELIABLE_BUS: Self = Self(6);
+    /// Writes are refused while `notify-keyspace-stream` cannot store their notifications.
+    pub const COMPLETE_EVENT_STREAM: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

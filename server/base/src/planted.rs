@@ -227,8 +227,18 @@ bugs! {
     WitnessesAreIgnored: "witnesses-are-ignored",
     /// A node that may have missed changes does not invalidate client-side caches.
     MissedChangesAreIgnored: "missed-changes-are-ignored",
-    /// Client-side caches are not invalidated if a link was lost and restored at once.
-    LostLinkIsIgnored: "lost-link-is-ignored",
+    /// A batch of messages that was in flight when its link broke is not sent again.
+    LostBatchIsNotResent: "lost-batch-is-not-resent",
+    /// A node that drops messages from a send queue does not tell their receiver.
+    GapIsNotReported: "gap-is-not-reported",
+    /// Messages that wait for an unreachable node are acknowledged without witnesses.
+    HeldMessagesHaveNoWitness: "held-messages-have-no-witness",
+    /// Subscribers stay connected when a leader is lost with the messages of its last commits.
+    LostLeaderIsIgnored: "lost-leader-is-ignored",
+    /// A node relies on a peer's subscriptions although it may have missed a change of them.
+    StaleSubscriptionsAreTrusted: "stale-subscriptions-are-trusted",
+    /// A message for a caching client does not wait for the invalidations that are on their way.
+    MessageOvertakesInvalidation: "message-overtakes-invalidation",
     /// Expiry does not invalidate client-side caches.
     ExpiryInvalidatesNothing: "expiry-invalidates-nothing",
     /// Eviction does not invalidate client-side caches.

@@ -91,6 +91,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &larder_engine::internal::key_history::KEY_HISTORY,
     &evict::EVICT_VOLATILE,
     &evict::EVICT_CACHED,
+    &transactional::PUBLISHED,
 ];
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub mod exec;
 pub mod flow;
 pub mod flush_counter;
 pub mod glob;
+pub mod held_messages;
 pub mod internal;
 pub mod long_replies;
 pub mod node;

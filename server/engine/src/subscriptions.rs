@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::client::inbox::{Frame, SharedMessage, is_short};
 use crate::client::registrations::{Registrations, bytes_of};
 use crate::glob;
+use crate::held_messages::{HeldMessage, HeldMessages};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use smallvec::SmallVec;
@@ -27,6 +28,7 @@ pub struct Subscriptions {
     bytes: Arc<AtomicUsize>,
     /// The memory of the subscriptions themselves, and of watched keys.
     pub registrations: Registrations,
+    pub(crate) held: HeldMessages,
     /// Number of subscriptions that can match keyspace notifications.
     for_key_events: AtomicUsize,
 }
@@ -38,6 +40,8 @@ pub struct DeliveryResult {
     pub receivers: u64,
     /// Clients that exceeded their output buffer limit and are being closed.
     pub too_slow: Vec<Arc<Client>>,
+    /// Whether the message was held for some client.
+    pub is_held: bool,
 }
 
 impl Subscriptions {
@@ -74,6 +78,9 @@ impl Subscriptions {
         let names = &mut self.names.write()[topic as usize];
         let subscribers = names.get_mut(name)?;
         subscribers.remove(&client.id)?;
+        if client.open_inbox().is_caching() {
+            self.held.release_for(client);
+        }
         self.registrations.subscription_bytes.fetch_sub(bytes_of(name), Ordering::Relaxed);
         self.for_key_events.fetch_sub(usize::from(topic.may_get_key_events(name)), Ordering::Release);
         let number = subscribers.len() as u32;
@@ -128,6 +135,16 @@ impl Subscriptions {
         self.names.read()[topic as usize].keys().for_each(|name| visit(name));
     }
 
+    /// The clients that have a subscription for which `is_wanted` holds, by id.
+    pub(crate) fn clients_of(&self, is_wanted: impl Fn(Topic, &[u8]) -> bool) -> Subscribers {
+        let (all, mut found) = (self.names.read(), Subscribers::new());
+        for (topic, names) in Topic::ALL.into_iter().zip(&*all) {
+            let wanted = names.iter().filter(|(name, _)| is_wanted(topic, name));
+            wanted.for_each(|(_, subscribers)| found.extend(subscribers.clone()));
+        }
+        found
+    }
+
     /// Number of subscribers of a name.
     pub fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
         self.names.read()[topic as usize].get(name).map_or(0, |subscribers| subscribers.len() as u64)
@@ -143,7 +160,8 @@ impl Subscriptions {
     }
 
     /// Puts a message into each subscriber's inbox. Closes subscribers whose queue exceeds `bytes_max` (0: no limit).
-    pub(crate) fn deliver(&self, message: Message<'_>, bytes_max: u64) -> DeliveryResult {
+    /// If the node `awaits_invalidations`, the message is [held](crate::held_messages) for clients that cache.
+    pub(crate) fn deliver(&self, message: Message<'_>, bytes_max: u64, awaits_invalidations: bool) -> DeliveryResult {
         let names = self.names.read();
         let mut delivered = DeliveryResult::default();
         let direct = names[message.topic as usize].get(message.channel);
@@ -162,6 +180,7 @@ impl Subscriptions {
             !client.is_killed() && message.key_slot.filter(|_| client.uses_cluster_port()).is_none_or(follows)
         };
         let shared = (!is_short(message)).then(|| SharedMessage::new(message, &self.bytes));
+        let mut held = shared.clone();
         for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {
             delivered.receivers += subscribers.len() as u64;
             let frame = match shared {
@@ -173,6 +192,12 @@ impl Subscriptions {
             let mut copies = 0;
             for client in subscribers.values().filter(gets) {
                 let Some(inbox) = client.inbox() else { continue };
+                if inbox.is_caching() && (awaits_invalidations || self.held.any()) {
+                    let message = Arc::clone(held.get_or_insert_with(|| SharedMessage::new(message, &self.bytes)));
+                    self.held.add(HeldMessage { client: Arc::clone(client), message, pattern: pattern.cloned() });
+                    delivered.is_held = true;
+                    continue;
+                }
                 if subscribers.len() >= LARGE_FANOUT {
                     inbox.note_large_fanout();
                 }

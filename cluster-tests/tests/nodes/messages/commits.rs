@@ -111,7 +111,9 @@ fn a_script_shows_nowhere_before_it_commits() {
     });
     let info = observer.words("INFO keyspace").unwrap().text();
     assert!(!info.contains("db0"), "{info}");
-    observer.words("PUBLISH news first").unwrap();
+    // Its reply waits for a majority.
+    observer.queue(&[b"PUBLISH", b"news", b"first"]);
+    observer.flush().unwrap();
     assert_eq!(next(&mut subscriber), "first");
     followers.iter().for_each(|node| cluster[*node].signal(Signal::CONT));
     // Another leader may take over, and then the outcome is unknown.

@@ -241,6 +241,7 @@ impl ClusterNode {
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.member.stop_replicas().await;
+            self.member.messages.stop().await;
             if let Err(error) = self.metadata.shutdown().await {
                 tracing::warn!(%error, "the metadata group did not shut down cleanly");
             }

@@ -1,12 +1,11 @@
 //! Tests with two nodes whose batches are transferred by hand.
 
 use crate::stub_node::StubNode;
-use bytes::Bytes;
 use futures::FutureExt;
 use larder_base::ids::NodeNo;
 use larder_engine::bus::message::{Message, Topic};
 use larder_engine::bus::peers::BusPeer;
-use larder_engine::bus::send_queue::Backpressure;
+use larder_engine::bus::send_queue::{Backpressure, Request};
 use larder_engine::client::PortKind;
 use larder_engine::flow::Flow;
 use larder_engine::node::session::Session;
@@ -28,24 +27,33 @@ fn other(at: usize) -> NodeNo {
     NodeNo(2 - at as u32)
 }
 
+/// Gives a node a new peer with a link.
+pub(super) fn link(node: &StubNode, other: NodeNo) -> Arc<BusPeer> {
+    let peer = node.clients().other_nodes.add(other, 0);
+    link_changed(node.clients(), &peer, true);
+    peer
+}
+
 impl Pair {
     fn new() -> Self {
         Self::linked([StubNode::new(), StubNode::new()])
     }
 
     fn linked(nodes: [Arc<StubNode>; 2]) -> Self {
-        Self { peers: [0, 1].map(|at| link_made(nodes[at].clients(), other(at))), nodes }
+        Self { peers: [0, 1].map(|at| link(&nodes[at], other(at))), nodes }
     }
 
     /// Transfers batches both ways until none is left, and returns their total size.
     fn carry(&self) -> usize {
-        let next = || (0..2).find_map(|from| Some((1 - from, self.peers[from].send_queue.take()?)));
-        let carry = |(to, (batch, done)): (usize, (Bytes, Option<futures::channel::oneshot::Sender<()>>))| {
-            receive(&*self.nodes[to], other(to), &self.peers[to], &batch.slice(1..)).now_or_never().unwrap();
-            done.into_iter().for_each(|done| _ = done.send(()));
-            batch.len()
+        let next = || (0..2).find_map(|from| Some((1 - from, self.peers[from].send_queue.first(0)?)));
+        let carry = |(to, request): (usize, Request)| {
+            receive(&*self.nodes[to], other(to), &self.peers[to], &request.bytes.slice(1..)).now_or_never().unwrap();
+            self.peers[1 - to].send_queue.acknowledge(request.number);
+            request.bytes.len()
         };
-        std::iter::from_fn(next).map(carry).sum()
+        let bytes = std::iter::from_fn(next).map(carry).sum();
+        self.peers.iter().for_each(|peer| peer.renew_table_lease(u64::MAX / 2));
+        bytes
     }
 
     /// Runs a command on the second node and transfers the resulting batches.
@@ -63,7 +71,7 @@ impl Pair {
     /// Publishes on the first node and returns its receiver count.
     fn publish(&self, topic: Topic, channel: &str) -> u64 {
         drop(delivery::send(&*self.nodes[0], Message::new(topic, channel.as_bytes(), b"hello"), Backpressure::NoWait));
-        self.nodes[0].clients().other_nodes.receivers(topic, channel.as_bytes()).unwrap_or(0)
+        self.nodes[0].clients().other_nodes.receivers(topic, channel.as_bytes(), 0).unwrap_or(0)
     }
 }
 
@@ -78,12 +86,37 @@ fn messages_go_to_peers_with_subscribers_or_an_incomplete_table() {
     pair.run(&mut subscriber, "SUBSCRIBE news");
     assert_eq!((pair.publish(Topic::Channel, "other"), pair.carry()), (0, 0));
     assert_eq!((pair.publish(Topic::ShardChannel, "news"), pair.carry()), (0, 0));
-    assert!(!pair.nodes[0].clients().other_nodes.want_key_events());
+    assert!(!pair.nodes[0].clients().other_nodes.want_key_events(0));
     let pair = Pair::linked(pair.nodes);
-    assert!(pair.nodes[0].clients().other_nodes.want_key_events());
+    assert!(pair.nodes[0].clients().other_nodes.want_key_events(0));
     pair.publish(Topic::Channel, "news");
     pair.carry();
     assert_eq!(waiting(&subscriber), 1);
+}
+
+#[test]
+fn a_batch_that_is_sent_again_is_delivered_once() {
+    let pair = Pair::new();
+    let mut subscriber = pair.nodes[1].connect(PortKind::Client);
+    pair.run(&mut subscriber, "SUBSCRIBE news");
+    pair.publish(Topic::Channel, "news");
+    let request = pair.peers[0].send_queue.first(0).unwrap();
+    receive(&*pair.nodes[1], other(1), &pair.peers[1], &request.bytes.slice(1..)).now_or_never().unwrap();
+    assert!(pair.carry() > 0 && waiting(&subscriber) == 1);
+}
+
+#[test]
+fn a_gap_closes_the_subscribers_of_its_channels_and_no_others() {
+    let pair = Pair::new();
+    let lines = ["SUBSCRIBE news", "PSUBSCRIBE n*", "SUBSCRIBE other", "SSUBSCRIBE news", "PING"];
+    let mut sessions = lines.map(|_| pair.nodes[1].connect(PortKind::Client));
+    sessions.iter_mut().zip(lines).for_each(|(session, line)| pair.run(session, line));
+    let (queue, now_ns) = (&pair.peers[0].send_queue, 0);
+    pair.publish(Topic::Channel, "news");
+    queue.mark_unresponsive();
+    [now_ns, now_ns + 60_000_000_000].into_iter().for_each(|now_ns| queue.expire(now_ns));
+    pair.carry();
+    assert_eq!(sessions.each_ref().map(|session| session.client.is_killed()), [true, true, false, false, false]);
 }
 
 #[test]
@@ -102,9 +135,9 @@ fn only_some_names_may_get_key_events() {
         let mut subscriber = pair.nodes[1].connect(PortKind::Client);
         let (there, here) = (&pair.nodes[0].clients().other_nodes, &pair.nodes[1].clients().subscriptions);
         pair.run(&mut subscriber, line);
-        assert_eq!((there.want_key_events(), here.want_key_events()), (wanted, wanted), "{line}");
+        assert_eq!((there.want_key_events(0), here.want_key_events()), (wanted, wanted), "{line}");
         pair.run(&mut subscriber, "RESET");
-        assert!(!there.want_key_events() && !here.want_key_events() && there.bytes() == 0, "{line}");
+        assert!(!there.want_key_events(0) && !here.want_key_events() && there.bytes() == 0, "{line}");
     }
 }
 
@@ -120,7 +153,7 @@ fn commands_are_forwarded_to_monitors_on_the_client_port() {
     pair.nodes[0].clients().other_nodes.show(b"+1.0 [0 lua] \"PING\"\r\n");
     pair.carry();
     assert_eq!((waiting(&all), waiting(&own)), (1, 0));
-    link_lost(pair.nodes[0].clients(), other(0));
+    link_changed(pair.nodes[0].clients(), &pair.peers[0], false);
     assert!(!is_watched());
 }
 

@@ -1,5 +1,6 @@
 //! Tests of [`larder_engine::services::key_events`].
 
+use super::bus_receiver::link;
 use crate::stub_node::StubNode;
 use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
@@ -20,13 +21,13 @@ fn event(name: &'static str, class: Classes) -> KeyEvent {
 #[test]
 fn a_polling_node_is_notified_of_the_next_change() {
     let node = StubNode::new();
-    let peer = bus_receiver::link_made(node.clients(), NodeNo(2));
-    peer.send_queue.take().unwrap();
+    let peer = link(&node, NodeNo(2));
+    peer.send_queue.acknowledge(1);
     notify(&*node, &[event("set", Classes::STRING)]);
-    assert!(peer.send_queue.take().is_none());
-    watchdog::answer(&*node, &peer);
+    assert!(peer.send_queue.is_empty());
+    watchdog::answer(Arc::clone(&node) as _, Arc::clone(&peer)).now_or_never().unwrap();
     notify(&*node, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
-    let (request, _) = peer.send_queue.take().unwrap();
+    let request = peer.send_queue.first(0).unwrap().unnumbered();
     let Some(BusMessage::KeyEvents(events)) = BusMessage::read(&mut &request[1..]) else { panic!("{request:?}") };
     assert_eq!(decode(events).collect::<Vec<_>>(), [(2, ClientId::NONE, &b""[..], &b"k"[..])]);
 }
@@ -45,9 +46,9 @@ fn events_reach_subscribers_here_and_elsewhere() {
     };
     let subscriber = messages(&here, PortKind::Client);
     let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
-    let peer = bus_receiver::link_made(here.clients(), NodeNo(2));
+    let peer = link(&here, NodeNo(2));
     notify(&*here, &events);
-    bus_receiver::receive(&*there, NodeNo(1), &Default::default(), &peer.send_queue.take().unwrap().0.slice(1..))
+    bus_receiver::receive(&*there, NodeNo(1), &Default::default(), &peer.send_queue.first(0).unwrap().bytes.slice(1..))
         .now_or_never()
         .unwrap();
     let taken = |session: &larder_engine::node::session::Session| {

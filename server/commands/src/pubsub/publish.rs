@@ -6,9 +6,11 @@ use larder_engine::bus::send_queue::Backpressure;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::services::delivery::{counts_all_nodes, send};
+use larder_engine::services::witnesses;
 use larder_engine::spec::{Channels, InScripts};
 use larder_engine::{CommandError, CommandSpec, Handler, KeyAccess};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+use std::sync::Arc;
 
 pub static PUBLISH: CommandSpec = CommandSpec {
     name: "publish",
@@ -47,16 +49,19 @@ fn publish(
     reply: &mut ReplyBuffer,
     topic: Topic,
 ) -> Result<Flow, CommandError> {
+    witnesses::admit(&**context.node)?;
     let (here, pending) = send(&**context.node, Message::new(topic, &args[1], &args[2]), Backpressure::Waits);
     if !pending.is_awaited() {
         reply.integer(here as i64);
         return Ok(Flow::Done);
     }
-    let counts_all = counts_all_nodes(topic, context.session.port);
+    let (counts_all, node) = (counts_all_nodes(topic, context.session.port), Arc::clone(context.node));
     Ok(Flow::Wait(Box::pin(async move {
-        let there = pending.arrived().await;
         let mut reply = ReplyBuffer::default();
-        reply.integer((here + if counts_all { there } else { 0 }) as i64);
+        match witnesses::secure(node, pending).await {
+            Ok(there) => reply.integer((here + if counts_all { there } else { 0 }) as i64),
+            Err(error) => error.write(&mut reply),
+        }
         reply.take()
     })))
 }

@@ -15,9 +15,16 @@
 //! invalidate all  8, client: u64
 //! gone            9, client: u64
 //! notifications  10, events as `key_events` encodes them
+//! position       11, stream: u64, batch: u64
+//! gap            12, age in ms: u32, channels
+//! held           13, from: u32, to: u32, stream: u64, batch: u64
+//! unsent commits 14
+//! goodbye        15
 //! ```
+//! Those from 11 on are sent from [`FeatureLevel::RELIABLE_BUS`](larder_base::feature_level::FeatureLevel) on.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use larder_base::ids::NodeNo;
 
 /// A bus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,27 +49,71 @@ pub enum BusMessage<'a> {
     Gone { client: u64 },
     /// Encoded keyspace notifications.
     KeyEvents(&'a [u8]),
+    /// Begins a batch, so that the receiver recognizes one that is sent again.
+    Position(Position),
+    /// Messages on the encoded [channels](super::channels) were lost, the last of them at least `age_ms` ago.
+    Gap { age_ms: u32, channels: &'a [u8] },
+    /// A notice for a [witness](crate::services::witnesses) to pass on.
+    Held(Held),
+    /// The sender may have committed a log entry without sending its messages and keyspace notifications.
+    UnsentCommits,
+    /// The sender stops, and has sent everything.
+    Goodbye,
     /// Encodes to nothing: the batch only checks whether the peer responds.
     Probe,
+}
+
+/// A batch in the stream from one node to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    /// A random number. Each process of the sender has its own.
+    pub stream: u64,
+    /// Counts from 1.
+    pub batch: u64,
+}
+
+/// Says that node `from` has acknowledged messages which it still holds for node `to`, up to a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Held {
+    pub from: NodeNo,
+    pub to: NodeNo,
+    pub until: Position,
+}
+
+impl Position {
+    fn write(self, out: &mut BytesMut) {
+        out.put_u64_le(self.stream);
+        out.put_u64_le(self.batch);
+    }
+
+    fn read(from: &mut &[u8]) -> Option<Self> {
+        Some(Self { stream: from.try_get_u64_le().ok()?, batch: from.try_get_u64_le().ok()? })
+    }
+}
+
+pub(super) fn put_name(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u32_le(bytes.len() as u32);
+    out.put_slice(bytes);
+}
+
+pub(super) fn take_name<'a>(from: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = from.try_get_u32_le().ok()? as usize;
+    from.split_off(..length)
 }
 
 impl<'a> BusMessage<'a> {
     /// Appends it to a batch.
     pub fn write(self, out: &mut BytesMut) {
-        let put = |out: &mut BytesMut, bytes: &[u8]| {
-            out.put_u32_le(bytes.len() as u32);
-            out.put_slice(bytes);
-        };
         match self {
             Self::Message { topic, channel, payload } => {
                 out.reserve(10 + channel.len() + payload.len());
                 out.put_slice(&[0, topic as u8]);
-                put(out, channel);
-                put(out, payload);
+                put_name(out, channel);
+                put_name(out, payload);
             }
             Self::Subscribers { topic, name, number } => {
                 out.put_slice(&[1, topic as u8]);
-                put(out, name);
+                put_name(out, name);
                 out.put_u32_le(number);
             }
             Self::Monitors(number) => {
@@ -74,12 +125,12 @@ impl<'a> BusMessage<'a> {
             Self::SendTable => out.put_u8(5),
             Self::Command(line) => {
                 out.put_u8(6);
-                put(out, line);
+                put_name(out, line);
             }
             Self::Invalidate { client, key } => {
                 out.put_u8(if key.is_some() { 7 } else { 8 });
                 out.put_u64_le(client);
-                key.into_iter().for_each(|key| put(out, key));
+                key.into_iter().for_each(|key| put_name(out, key));
             }
             Self::Gone { client } => {
                 out.put_u8(9);
@@ -87,18 +138,32 @@ impl<'a> BusMessage<'a> {
             }
             Self::KeyEvents(events) => {
                 out.put_u8(10);
-                put(out, events);
+                put_name(out, events);
             }
+            Self::Position(position) => {
+                out.put_u8(11);
+                position.write(out);
+            }
+            Self::Gap { age_ms, channels } => {
+                out.put_u8(12);
+                out.put_u32_le(age_ms);
+                put_name(out, channels);
+            }
+            Self::Held(Held { from, to, until }) => {
+                out.put_u8(13);
+                out.put_u32_le(from.0);
+                out.put_u32_le(to.0);
+                until.write(out);
+            }
+            Self::UnsentCommits => out.put_u8(14),
+            Self::Goodbye => out.put_u8(15),
             Self::Probe => {}
         }
     }
 
     /// Decodes the next message of `from`; `None` at the end, or if the bytes are malformed.
     pub fn read(from: &mut &'a [u8]) -> Option<Self> {
-        let take = |from: &mut &'a [u8]| {
-            let length = from.try_get_u32_le().ok()? as usize;
-            from.split_off(..length)
-        };
+        let (take, node) = (take_name, |from: &mut &[u8]| from.try_get_u32_le().ok().map(NodeNo));
         let topic = |from: &mut &[u8]| Topic::ALL.get(usize::from(from.try_get_u8().ok()?)).copied();
         Some(match from.try_get_u8().ok()? {
             0 => Self::Message { topic: topic(from)?, channel: take(from)?, payload: take(from)? },
@@ -112,6 +177,11 @@ impl<'a> BusMessage<'a> {
             8 => Self::Invalidate { client: from.try_get_u64_le().ok()?, key: None },
             9 => Self::Gone { client: from.try_get_u64_le().ok()? },
             10 => Self::KeyEvents(take(from)?),
+            11 => Self::Position(Position::read(from)?),
+            12 => Self::Gap { age_ms: from.try_get_u32_le().ok()?, channels: take(from)? },
+            13 => Self::Held(Held { from: node(from)?, to: node(from)?, until: Position::read(from)? }),
+            14 => Self::UnsentCommits,
+            15 => Self::Goodbye,
             _ => return None,
         })
     }
@@ -184,7 +254,7 @@ impl<'a> Message<'a> {
 mod tests {
     use super::*;
 
-    const ALL: [BusMessage<'static>; 12] = [
+    const ALL: [BusMessage<'static>; 17] = [
         BusMessage::Message { topic: Topic::ShardChannel, channel: b"news", payload: b"\r\nhello" },
         BusMessage::Message { topic: Topic::Channel, channel: b"", payload: b"" },
         BusMessage::Subscribers { topic: Topic::Pattern, name: b"n*", number: 70_000 },
@@ -197,6 +267,11 @@ mod tests {
         BusMessage::Invalidate { client: 7, key: None },
         BusMessage::Gone { client: 7 },
         BusMessage::KeyEvents(b"events"),
+        BusMessage::Position(Position { stream: 1 << 60, batch: 3 }),
+        BusMessage::Gap { age_ms: 5000, channels: b"\x01\x00" },
+        BusMessage::Held(Held { from: NodeNo(1), to: NodeNo(2), until: Position { stream: 9, batch: 4 } }),
+        BusMessage::UnsentCommits,
+        BusMessage::Goodbye,
     ];
 
     #[test]

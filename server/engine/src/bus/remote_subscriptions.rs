@@ -2,6 +2,7 @@
 
 use super::message::Topic;
 use crate::glob;
+use larder_base::planted::{Bug, planted};
 use std::collections::HashMap;
 
 /// Memory overhead per name.
@@ -15,8 +16,10 @@ pub struct RemoteSubscriptions {
     /// Number of names that can match keyspace notifications.
     for_key_events: usize,
     pub monitors: u32,
-    /// Whether the full table has arrived. Until then, any name may have subscribers.
+    /// Whether the full table has arrived.
     pub is_complete: bool,
+    /// Boot time until which the peer confirms no subscription that is missing here: its *table lease*.
+    pub lease_until_ns: u64,
     pub bytes: usize,
 }
 
@@ -56,8 +59,13 @@ impl RemoteSubscriptions {
         self.names[topic as usize].keys().map(|name| &**name)
     }
 
+    /// Whether the table has every confirmed subscription. Otherwise, any name may have subscribers.
+    pub fn is_current(&self, now_ns: u64) -> bool {
+        self.is_complete && (now_ns < self.lease_until_ns || planted(Bug::StaleSubscriptionsAreTrusted))
+    }
+
     /// Whether the peer may have subscribers for keyspace notifications.
-    pub fn wants_key_events(&self) -> bool {
-        self.for_key_events > 0 || !self.is_complete
+    pub fn wants_key_events(&self, now_ns: u64) -> bool {
+        self.for_key_events > 0 || !self.is_current(now_ns)
     }
 }

@@ -40,7 +40,8 @@ const STOP_REPLICATING: u8 = 100;
 /// A request to another node. Where a variant names no reply, the reply is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerRequest {
-    /// Encoded [bus messages](super::message). The send queue builds this request in place. Reply: 1.
+    /// Encoded [bus messages](super::message). The send queue builds this request in place. Reply: 1 with a
+    /// [table lease](super::peers), else 2.
     Batch(Bytes),
     /// Reply: the entries of a log of SLOWLOG or COMMANDLOG, as JSON.
     GetCommandLog(Reason),

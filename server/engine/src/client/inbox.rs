@@ -162,6 +162,8 @@ pub struct Inbox {
     is_among_many: AtomicBool,
     /// On the cluster port: the slots that this node led when the client subscribed to keyspace notifications.
     followed: Mutex<BTreeSet<(Slot, Slot)>>,
+    /// Whether the client has ever got the invalidations of client-side caching.
+    is_caching: AtomicBool,
     /// Whether the client has sent QUIT.
     has_quit: AtomicBool,
     arrived: Notify,
@@ -199,6 +201,16 @@ impl Inbox {
     /// See [`Inbox::follow_slots_of`].
     pub(crate) fn follows(&self, slot: Slot) -> bool {
         self.followed.lock().iter().any(|(first, end)| (*first..*end).contains(&slot))
+    }
+
+    /// Records that the client gets invalidations, so that its messages are [held](crate::held_messages).
+    pub(crate) fn note_caching(&self) {
+        self.is_caching.store(true, Ordering::Release);
+    }
+
+    /// See [`Inbox::note_caching`].
+    pub(crate) fn is_caching(&self) -> bool {
+        self.is_caching.load(Ordering::Acquire)
     }
 
     /// Records that the client has quit and reads no more messages, although its connection may linger.

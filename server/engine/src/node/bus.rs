@@ -23,8 +23,22 @@ pub trait Bus {
     /// may then take its partitions over without its knowledge.
     fn leader_fingerprint(&self) -> Option<u64>;
 
+    /// What the change feeds confirm, as far as this node's replicas know.
+    fn feed_coverage(&self) -> FeedCoverage {
+        FeedCoverage::default()
+    }
+
     /// Number of messages sent to other nodes, and received from them, since the start.
     fn peer_messages(&self) -> (u64, u64);
+}
+
+/// The ways in which change feeds hide values without an invalidation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FeedCoverage {
+    /// Whether a feed lags, so that values are hidden as they age.
+    pub lags: bool,
+    /// The number of tables whose values are all hidden.
+    pub uncovered: usize,
 }
 
 /// One connection to another node.

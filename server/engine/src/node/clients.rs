@@ -4,6 +4,7 @@ use super::cached_stats::CachedStats;
 use super::mirrors::Mirrors;
 use super::searches::SearchState;
 use crate::acl::Access;
+use crate::bus::gap_state::GapState;
 use crate::bus::peers::PendingAcks;
 use crate::client::Client;
 use crate::client::logged_commands::CommandLogs;
@@ -29,6 +30,8 @@ pub struct Clients {
     pub pause: Arc<Pause>,
     /// Pub/sub subscriptions on this node.
     pub subscriptions: Subscriptions,
+    /// What this node knows about messages that may be lost.
+    pub gaps: GapState,
     /// Clients in MONITOR.
     pub monitors: Monitors,
     /// Client-side caching state (CLIENT TRACKING).
@@ -74,7 +77,7 @@ impl Clients {
         if let Some(client) = self.connections.remove(id) {
             self.unsubscribe_all(&client);
             self.stop_monitor(&client);
-            self.tracking.forget_client(&client);
+            self.tracking.forget_client(self, &client);
         }
     }
 

@@ -26,7 +26,7 @@ mod status;
 
 pub use activity::{ClusterWorkload, Event, Events, Workload};
 pub use admin::{ClusterAdmin, resolve_node, state_word};
-pub use bus::{Bus, Link};
+pub use bus::{Bus, FeedCoverage, Link};
 pub use clients::Clients;
 pub use connection_handler::{ConnectionContext, OnConnection};
 pub use discovery::NO_CLUSTER;

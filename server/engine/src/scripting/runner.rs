@@ -476,7 +476,10 @@ impl<'c, 'k> Runner<'c, 'k> {
         if self.published_bytes > bytes_max {
             return reply.error(self.meet(MANY_MESSAGES));
         }
-        let receivers = transactional::record(self.context, message);
+        let receivers = match transactional::record(self.context, message) {
+            Ok(receivers) => receivers,
+            Err(error) => return error.write(reply),
+        };
         if receivers.is_some() {
             self.published_bytes += message.bytes() + MESSAGE_BYTES;
         }

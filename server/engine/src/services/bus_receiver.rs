@@ -1,7 +1,8 @@
 //! The bus receiver: processes incoming bus messages, and resets a peer's state when its link is established or lost.
 
 use super::delivery::deliver;
-use super::key_events;
+use super::{gaps, key_events, witnesses};
+use crate::bus::channels::Channels;
 use crate::bus::message::{BusMessage, Message};
 use crate::bus::peers::BusPeer;
 use crate::bus::remote_subscriptions::RemoteSubscriptions;
@@ -10,28 +11,24 @@ use crate::node::{Clients, NodePort};
 use bytes::Bytes;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Shorter payloads are copied out of their batch, so that a queued message does not pin the whole batch in memory.
 const OWN_BUFFER_BYTES: usize = 128 * 1024;
 /// Deliveries after which the task yields to others on its core: a few milliseconds of work.
 const RECEIVERS_AT_ONCE: u64 = 200_000;
 
-/// Creates fresh state for a newly linked peer. The caller transmits its send queue.
-pub fn link_made(clients: &Clients, node: NodeNo) -> Arc<BusPeer> {
-    let peer = Arc::<BusPeer>::default();
-    clients.other_nodes.replace(node, Some(Arc::clone(&peer)));
+/// Exchanges the tables of subscriptions anew, since a link to the peer was made or lost: it may have restarted.
+pub fn link_changed(clients: &Clients, peer: &BusPeer, is_linked: bool) {
+    peer.is_linked.store(is_linked, Ordering::Release);
+    *peer.remote_subscriptions.write() = RemoteSubscriptions::default();
     refresh_summary(clients);
-    if !planted(Bug::SubscriptionsAreNotSent) {
-        send_table(clients, &peer);
+    if is_linked && !planted(Bug::SubscriptionsAreNotSent) {
+        send_table(clients, peer);
     }
-    peer
-}
-
-/// Drops the state of a peer whose link was lost.
-pub fn link_lost(clients: &Clients, node: NodeNo) {
-    clients.other_nodes.replace(node, None);
-    refresh_summary(clients);
+    // Without a link, this request fails, and the peer becomes unresponsive.
+    peer.send_queue.add(BusMessage::Probe, Backpressure::NoWait);
+    peer.send_queue.wake_if_late();
 }
 
 /// Sends a peer this node's full table of subscriptions and monitors.
@@ -39,6 +36,7 @@ pub fn send_table(clients: &Clients, peer: &BusPeer) {
     let notify = |bus_message: BusMessage<'_>| drop(peer.send_queue.add(bus_message, Backpressure::NoWait));
     clients.subscriptions.notify_all(notify);
     clients.monitors.notify(notify);
+    peer.send_queue.note_table();
 }
 
 /// Requests a peer's full table.
@@ -47,13 +45,14 @@ pub fn ask_for_table(peer: &BusPeer) {
 }
 
 fn refresh_summary(clients: &Clients) {
-    clients.monitors.set_elsewhere(clients.other_nodes.refresh_summary());
+    clients.monitors.set_elsewhere(clients.other_nodes.have_monitors());
 }
 
 /// Processes the messages of a batch from `peer`, which is node `from`. On return, they are in the inboxes of all
-/// subscribers.
+/// subscribers. A batch that has arrived before is skipped.
 pub async fn receive(node: &dyn NodePort, from: NodeNo, peer: &BusPeer, batch: &Bytes) {
     let clients = node.clients();
+    peer.send_queue.wake_if_late();
     let mut rest = &batch[..];
     let (mut receivers, mut has_changed) = (0, false);
     while let Some(bus_message) = BusMessage::read(&mut rest) {
@@ -85,7 +84,14 @@ pub async fn receive(node: &dyn NodePort, from: NodeNo, peer: &BusPeer, batch: &
             }
             BusMessage::Gone { client } => clients.tracking.lose_target(client),
             BusMessage::KeyEvents(events) => key_events::receive(node, events),
-            BusMessage::Probe => {}
+            BusMessage::Position(position) if !peer.inbound.lock().accept(position) => return,
+            BusMessage::Gap { age_ms, channels } => {
+                gaps::close_subscribers(node, &Channels::decode(channels), age_ms, "another node has lost messages")
+            }
+            BusMessage::Held(held) => witnesses::pass_on(node, held),
+            BusMessage::UnsentCommits => clients.gaps.note_unsent_commits(),
+            BusMessage::Goodbye => peer.inbound.lock().has_stopped = true,
+            BusMessage::Position(_) | BusMessage::Probe => {}
         }
         if receivers > RECEIVERS_AT_ONCE {
             receivers = 0;

@@ -12,7 +12,7 @@
 //!
 //! The same events drive the invalidations of client-side caching ([`crate::tracking`]).
 
-use super::delivery;
+use super::{delivery, gaps};
 use crate::bus::message::{KeySlot, Message, Topic};
 use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
@@ -34,7 +34,9 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
         return;
     }
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
-    let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
+    let now_ns = if clients.other_nodes.any() { (node.env().boot_ns)() } else { 0 };
+    let others = classes.are_wanted() && clients.other_nodes.want_key_events(now_ns);
+    let here = clients.subscriptions.want_key_events();
     let (is_tracked_elsewhere, is_tracked_here) = (clients.interest.holds(node.env()), clients.tracking.any());
     let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
     let sends_fields = classes.names_fields();
@@ -66,7 +68,7 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
     }
     clients.tracking.changed(clients, &changes);
     if !encoded.is_empty() {
-        clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere);
+        clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere, now_ns, || gaps::are_reported(node));
     }
     let Some(topology) = here.then(|| node.topology()) else { return };
     for event in events.iter().filter(|event| is_published(event)) {

@@ -6,14 +6,15 @@
 //! ```
 //! Like keyspace notifications, messages are recorded only by the replica that answers the command, and are sent under
 //! the partition's lock once the log entry is committed. So they leave in log order, at most once, and never for a
-//! transaction that is lost.
+//! transaction that is lost. Followers remember the channels for some seconds, so that their subscribers can be closed
+//! if the leader is lost ([`gaps`](super::gaps)).
 
 use super::delivery::{self, counts_all_nodes};
-use super::key_events;
+use super::{key_events, witnesses};
 use crate::bus::message::{Message, Topic};
 use crate::bus::send_queue::Backpressure;
 use crate::client::PortKind;
-use crate::exec::effects::is_message;
+use crate::exec::effects::{Effects, is_message};
 use crate::exec::encoded_batch::BatchReader;
 use crate::exec::events::{KeyEvent, PendingMessage};
 use crate::node::{NodePort, node_of};
@@ -21,6 +22,7 @@ use crate::spec::InScripts;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_base::feature_level::FeatureLevel;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use std::collections::BTreeSet;
 
 /// MESSAGE channel payload: PUBLISH in a sub-batch. It is a write so that it has a place in the log and is never sent
 /// twice.
@@ -53,6 +55,34 @@ pub static SHARD_MESSAGE: CommandSpec = CommandSpec {
     ..MESSAGE
 };
 
+/// PUBLISHED topic channel: stands for a message among the effects of a script.
+pub static PUBLISHED: CommandSpec = CommandSpec {
+    name: "published",
+    id: 0xFF35,
+    level: FeatureLevel::RELIABLE_BUS,
+    family: Family::Generic,
+    summary: "Name the channel of a message that the leader sends.",
+    handler: Handler::Write(|context, args, reply| {
+        let topic = if args[1] == [Topic::ShardChannel as u8] { Topic::ShardChannel } else { Topic::Channel };
+        context.scripts.and_then(node_of).inspect(|node| node.clients().gaps.note_committed(topic, &args[2]));
+        reply.ok();
+        Ok(())
+    }),
+    ..MESSAGE
+};
+
+/// Adds the channels of a command's messages to the effects that enter the log in its place.
+pub fn note_published(effects: &mut Effects, messages: &[PendingMessage], level: FeatureLevel) {
+    effects.note_published();
+    if level >= FeatureLevel::RELIABLE_BUS {
+        let channels: BTreeSet<_> = messages.iter().map(|message| (message.topic as u8, &message.channel)).collect();
+        for (topic, channel) in channels {
+            let (bytes, end) = ([&[topic][..], channel].concat(), 1 + channel.len() as u32);
+            effects.note(&PUBLISHED, Default::default(), Args::new(&bytes, &[(0, 0), (0, 1), (1, end)]));
+        }
+    }
+}
+
 /// The internal command that takes the place of a command in a sub-batch, if that one publishes.
 pub fn command_for(spec: &CommandSpec, port: PortKind) -> Option<&'static CommandSpec> {
     let InScripts::Publish(topic) = spec.in_scripts else { return None };
@@ -76,22 +106,31 @@ fn message(
     topic: Topic,
     counts_all: bool,
 ) -> Result<(), CommandError> {
-    let [here, elsewhere] = record(context, Message::new(topic, &args[1], &args[2])).unwrap_or_default();
+    let [here, elsewhere] = record(context, Message::new(topic, &args[1], &args[2]))?.unwrap_or_default();
     reply.integer((here + if counts_all { elsewhere } else { 0 }) as i64);
     Ok(())
 }
 
 /// Records a message for the commit. Returns the numbers of its receivers at this node and at the others; `None` if
 /// there can be none.
-pub fn record(context: &mut Context<'_>, Message { topic, channel, payload, .. }: Message<'_>) -> Option<[u64; 2]> {
-    let node = node_of(context.scripts?)?;
-    let here = node.clients().subscriptions.receivers(topic, channel);
-    let elsewhere = node.clients().other_nodes.receivers(topic, channel).or((here > 0).then_some(0))?;
+///
+/// # Errors
+/// If this node would have to send the message, and is cut off.
+pub fn record(context: &mut Context<'_>, message: Message<'_>) -> Result<Option<[u64; 2]>, CommandError> {
+    let Some(node) = context.scripts.and_then(node_of) else { return Ok(None) };
+    let (Message { topic, channel, payload, .. }, clients) = (message, node.clients());
+    match context.messages {
+        Some(_) => witnesses::admit(&*node)?,
+        None => clients.gaps.note_committed(topic, channel),
+    }
+    let here = clients.subscriptions.receivers(topic, channel);
+    let elsewhere = clients.other_nodes.receivers(topic, channel, (node.env().boot_ns)());
+    let Some(elsewhere) = elsewhere.or((here > 0).then_some(0)) else { return Ok(None) };
     let events_before = context.events.as_ref().map_or(0, |events| events.len());
     if let Some(messages) = &mut context.messages {
         messages.push(PendingMessage { topic, channel: channel.into(), payload: payload.into(), events_before });
     }
-    Some([here, elsewhere])
+    Ok(Some([here, elsewhere]))
 }
 
 /// Sends the keyspace notifications and messages of committed commands, in the order in which they were recorded.

@@ -2,12 +2,18 @@
 //!
 //! While any client uses tracking, the node polls all peers. A poll renews their obligation to report changes, and each
 //! replies with a token that stays the same as long as it has lost no report. All caches are flushed if the tokens
-//! differ from the last round, a link was established or lost, the poll took longer than a lease, or a partition has a
-//! new leader. An unresponsive peer is ignored after a second, provided that it leads no partition.
+//! differ from the last round, the poll took longer than a lease, or a partition has a new leader.
+//! An unresponsive peer is ignored after a second, provided that it leads no partition.
 //!
 //! A node that has lost contact with a peer still serves reads until its leader leases and read leases end, and will
 //! not hear of later changes to those keys. So while a peer is missing, a second flush follows the end of the leases.
+//!
+//! While a change feed lags, values are hidden as they age, without an event. So each round flushes the caches.
+//!
+//! A peer answers once the changes that it has queued have arrived. So after a round, each write that was acknowledged
+//! before it is invalidated, and the round releases the [held messages](crate::held_messages) of caching clients.
 
+use super::delivery;
 use crate::bus::peers::BusPeer;
 use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
@@ -25,6 +31,8 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_millis(100);
 /// If a round takes longer, changes may have been missed.
 const LEASE: Duration = Duration::from_millis(500);
+/// Changes that have not arrived this long after a poll count as lost.
+const QUEUE_WAIT: Duration = Duration::from_millis(400);
 /// How long a node may serve reads after it has lost contact with the other replicas, rounded up.
 const READS_AFTER_CUT: Duration = Duration::from_millis(500);
 /// Longest time that a client may cache a value whose change was missed. The change may be missed just after a round
@@ -33,18 +41,28 @@ pub const STALE_MAX: Duration = LEASE.saturating_mul(2).saturating_add(PERIOD);
 /// How long a node keeps reporting changes after the last poll.
 const REPORT_DURATION: Duration = Duration::from_secs(60);
 
-/// Answers a poll of `peer` with this node's token, which begins with its node number, and starts reporting changes.
-pub fn answer(node: &dyn NodePort, peer: &BusPeer) -> Bytes {
+/// Starts reporting changes, and answers a poll of `peer` with this node's token, which begins with its node number.
+pub fn answer(node: Arc<dyn NodePort>, peer: Arc<BusPeer>) -> impl Future<Output = Bytes> {
     let (interest, env) = (&node.clients().interest, node.env());
     let had = interest.holds(env);
     interest.until_ms.store(boot_ms(env) + REPORT_DURATION.as_millis() as u64, Ordering::Relaxed);
     if !had {
         node.settings_changed();
     }
-    let mut token = BytesMut::from(&node.topology().me.0.to_le_bytes()[..]);
-    token.put_slice(node.facts().run_id.as_bytes());
-    token.put_u64_le(peer.send_queue.losses((env.boot_ns)()));
-    token.freeze()
+    // The queues for the other peers count, too: their clients may redirect to the one that polls.
+    let (last_batch, queued) = (peer.send_queue.last_batch(), node.clients().other_nodes.queued());
+    async move {
+        if queued.is_awaited() {
+            env.timeout(QUEUE_WAIT, queued.arrived()).await;
+        }
+        if !peer.send_queue.is_acknowledged(last_batch) {
+            peer.send_queue.count_loss();
+        }
+        let mut token = BytesMut::from(&node.topology().me.0.to_le_bytes()[..]);
+        token.put_slice(node.facts().run_id.as_bytes());
+        token.put_u64_le(peer.send_queue.losses());
+        token.freeze()
+    }
 }
 
 /// Polls the other nodes for their tokens; `None` on timeout.
@@ -71,8 +89,6 @@ struct RoundState {
     /// The tokens of all responding peers. A new peer may not have reported changes yet, although its values were
     /// readable.
     tokens: BTreeSet<Bytes>,
-    /// Link change counter. Messages in flight are lost with a link, even if it is re-established at once.
-    links: u64,
     /// Leader change counter. A new leader may not know which changes its predecessor reported.
     leaders: u64,
 }
@@ -80,12 +96,12 @@ struct RoundState {
 /// Runs one round; `None` on timeout, without a node lease, or if a linked node that leads a partition is silent.
 async fn poll_round(node: &Arc<dyn NodePort>) -> Option<RoundState> {
     // Read before the poll, so that a change during the poll is noticed in the next round.
-    let (links, leaders) = (node.link_changes(), node.leader_fingerprint()?);
+    let leaders = node.leader_fingerprint()?;
     let (tokens, topology) = (ask(node).await?, node.topology());
-    let is_linked = |leader: NodeNo| node.clients().other_nodes.get(leader).is_some();
+    let is_linked = |leader: NodeNo| node.clients().other_nodes.is_linked(leader);
     let mut leading = topology.owners.iter().filter_map(|owners| owners.leader);
     let is_complete = leading.all(|leader| !is_linked(leader) || has_answered(&tokens, leader));
-    is_complete.then_some(RoundState { tokens, links, leaders })
+    is_complete.then_some(RoundState { tokens, leaders })
 }
 
 fn has_answered(tokens: &BTreeSet<Bytes>, node: NodeNo) -> bool {
@@ -95,8 +111,7 @@ fn has_answered(tokens: &BTreeSet<Bytes>, node: NodeNo) -> bool {
 /// Whether changes may have been missed between two rounds.
 fn may_have_missed(before: Option<&RoundState>, now: Option<&RoundState>) -> bool {
     let (Some(before), Some(now)) = (before, now) else { return true };
-    let has_new_link = before.links != now.links && !planted(Bug::LostLinkIsIgnored);
-    before.tokens != now.tokens || has_new_link || before.leaders != now.leaders
+    before != now
 }
 
 /// The flush that follows the end of the leases that a node held when it lost contact with a peer.
@@ -121,6 +136,7 @@ pub async fn run(node: Weak<dyn NodePort>) {
         if tracking.any() {
             watch_while_tracking(&node).await;
         } else {
+            node.upgrade().inspect(|node| delivery::release(&**node, u64::MAX));
             tracking.wake.notified().await;
         }
     }
@@ -130,8 +146,14 @@ pub async fn run(node: Weak<dyn NodePort>) {
 async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
     let mut last: Option<(Option<RoundState>, Duration)> = None;
     let mut second_flush = SecondFlush::default();
+    let mut uncovered = 0;
     while let Some(here) = node.upgrade().filter(|node| node.clients().tracking.any()) {
         let (env, clients) = (here.env(), here.clients());
+        let held = clients.subscriptions.held.count();
+        if clients.subscriptions.held.any() && clients.tracking.has_targets() {
+            // These invalidations travel through the reader's node.
+            ask(&here).await;
+        }
         let round = poll_round(&here).await;
         let now = Duration::from_nanos((env.boot_ns)());
         let has_responded = |node: NodeNo| round.as_ref().is_some_and(|round| has_answered(&round.tokens, node));
@@ -143,14 +165,20 @@ async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
         let is_missing = |node| !has_responded(node) && is_member(node);
         let lacks_peer = topology.nodes.iter().any(|node| node.no != topology.me && is_missing(node.no));
         let is_broken = second_flush.is_due(now, has_gap != Some(false), lacks_peer) || has_gap == Some(true);
+        let feeds = here.feed_coverage();
+        let is_broken = is_broken | feeds.lags | (feeds.uncovered > std::mem::replace(&mut uncovered, feeds.uncovered));
         if is_broken && !planted(Bug::MissedChangesAreIgnored) {
             clients.tracking.forget_all(clients);
         }
         clients.tracking.trim(clients, here.settings().live().tracked_keys_max());
         clients.tracking.warn_targets(|node| is_broken || is_missing(node));
+        delivery::release(&*here, held);
+        // Without a complete round, caches are flushed after each one, and that must not happen without a pause.
+        let (is_complete, tracking) = (round.is_some(), Arc::clone(&clients.tracking));
         last = Some((round, now));
         drop(here);
-        (env.sleep)(PERIOD).await;
+        let woken = async { if is_complete { tracking.wake.notified().await } else { std::future::pending().await } };
+        env.timeout(PERIOD, woken).await;
     }
 }
 
@@ -160,21 +188,19 @@ mod tests {
 
     #[test]
     fn whatever_breaks_continuity_is_noticed() {
-        let round = |tokens: &[&'static str], links, leaders| {
+        let round = |tokens: &[&'static str], leaders| {
             Some(RoundState {
                 tokens: tokens.iter().map(|token| Bytes::from_static(token.as_bytes())).collect(),
-                links,
                 leaders,
             })
         };
-        let before = round(&["a", "b"], 1, 1);
+        let before = round(&["a", "b"], 1);
         let lacks = |now: Option<RoundState>| may_have_missed(before.as_ref(), now.as_ref());
-        assert!(!lacks(round(&["a", "b"], 1, 1)));
+        assert!(!lacks(round(&["a", "b"], 1)));
         assert!(lacks(None) && may_have_missed(None, before.as_ref()), "a round took too long");
-        assert!(lacks(round(&["a"], 1, 1)), "a node is missing");
-        assert!(lacks(round(&["a", "b", "c"], 1, 1)), "a node was readable before it reported changes");
-        assert!(lacks(round(&["a", "b"], 3, 1)), "a link was lost and made again");
-        assert!(lacks(round(&["a", "b"], 1, 2)), "another replica leads");
+        assert!(lacks(round(&["a"], 1)), "a node is missing");
+        assert!(lacks(round(&["a", "b", "c"], 1)), "a node was readable before it reported changes");
+        assert!(lacks(round(&["a", "b"], 2)), "another replica leads");
     }
 
     #[test]

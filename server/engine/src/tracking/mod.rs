@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// Where RESP2 clients get invalidations, if others redirect theirs to them.
-const CHANNEL: &[u8] = b"__redis__:invalidate";
+pub(crate) const CHANNEL: &[u8] = b"__redis__:invalidate";
 /// More keys than this are freed on another thread.
 const FREED_AT_ONCE_MAX: usize = 10_000;
 
@@ -107,7 +107,10 @@ impl Tracking {
     /// Enables tracking for a client, or changes its options. New prefixes are added to the existing ones.
     pub fn set(&self, clients: &Connections, client: &Arc<Client>, mut options: Options) {
         client.open_inbox();
-        options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_and_wake());
+        if let Some(target) = options.redirect.map_or(Some(Arc::clone(client)), |number| clients.numbered(number)) {
+            target.open_inbox().note_caching();
+            target.open_inbox_and_wake();
+        }
         let mut table = self.table.lock();
         if let Mode::Prefixes(prefixes) = &mut options.mode {
             if let Some(Mode::Prefixes(old)) = table.clients.get(&client.id).map(|old| &old.options.mode) {
@@ -137,10 +140,16 @@ impl Tracking {
         }
     }
 
-    /// Forgets a client that has disconnected.
-    pub fn forget_client(&self, client: &Client) {
+    /// Forgets a client that has disconnected. If it has redirected its invalidations, their target flushes its cache:
+    /// none follow for what this client has read.
+    pub fn forget_client(&self, clients: &Connections, client: &Client) {
         if self.any() {
-            self.table.lock().targets.remove(&client.id);
+            let mut table = self.table.lock();
+            table.targets.remove(&client.id);
+            if let Some(reader) = table.clients.get_mut(&client.id).filter(|it| it.options.redirect.is_some()) {
+                reader.notify(clients, Invalidation::Everything);
+            }
+            drop(table);
             self.unset(client);
         }
     }

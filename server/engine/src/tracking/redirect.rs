@@ -26,6 +26,7 @@ pub fn register_target(tracking: &Tracking, clients: &Connections, number: u64, 
     // Looked up under the lock, so that the cleanup of a disconnecting client comes after the insertion.
     let mut table = tracking.table.lock();
     let Some(target) = clients.numbered(number) else { return false };
+    target.open_inbox().note_caching();
     target.open_inbox_and_wake();
     table.targets.entry(target.id).or_insert(Target { client: target, from: BTreeSet::new() }).from.insert(from);
     tracking.any.store(true, Ordering::SeqCst);
@@ -34,6 +35,11 @@ pub fn register_target(tracking: &Tracking, clients: &Connections, number: u64, 
 }
 
 impl Tracking {
+    /// Whether clients of other nodes redirect to one of this node.
+    pub(crate) fn has_targets(&self) -> bool {
+        !self.table.lock().targets.is_empty()
+    }
+
     /// Flushes the cache of each target that has a reader on a node whose invalidations `may_be_missing`.
     pub(crate) fn warn_targets(&self, may_be_missing: impl Fn(NodeNo) -> bool) {
         for Target { client, from } in self.table.lock().targets.values() {

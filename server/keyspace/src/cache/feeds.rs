@@ -107,6 +107,11 @@ impl Feed {
         self.tables.values().filter(|table| table.state == TableState::Uncovered).map(|table| &*table.name)
     }
 
+    /// Whether some table lags without bound, since it is not covered yet.
+    pub fn has_pending_table(&self) -> bool {
+        self.worst >= TableState::Pending && self.tables.values().any(|table| table.state == TableState::Pending)
+    }
+
     fn state(&self, table: Tag) -> Option<TableState> {
         if table == Tag::ALL_TABLES { Some(self.worst) } else { self.tables.get(&table).map(|table| table.state) }
     }

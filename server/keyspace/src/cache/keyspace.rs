@@ -236,9 +236,9 @@ impl Keyspace {
             Target::Keys(keys) => keys
                 .iter()
                 .for_each(|key| self.of_mut(key).invalidate_key(key, invalidation.keeps_stale.then_some(now))),
-            Target::Tags(_) => {}
-            // These are rare and broad, so client-side caches need not wait for the sweep.
-            Target::Tagged | Target::Prefix(_) | Target::Strings(_) => {
+            Target::Tags(_) if self.all().all(|region| region.items.heap.annotated == 0) => {}
+            // Only the sweep finds the keys, and client-side caches must not wait for it.
+            Target::Tags(_) | Target::Tagged | Target::Prefix(_) | Target::Strings(_) => {
                 changes::note(database, b"", ChangeKind::Cleared)
             }
         }

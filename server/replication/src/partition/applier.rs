@@ -24,6 +24,7 @@ use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimi
 use larder_engine::exec::run::{Run, RunOutcome};
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_engine::internal::transaction::claims;
+use larder_engine::services::transactional;
 use larder_engine::{CommandError, internal};
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::{Flags, ReplyBuffer};
@@ -526,7 +527,7 @@ impl Progress {
         }
         if let Some(effects) = &mut self.effects {
             if state.messages.len() > messages {
-                effects.note_published();
+                transactional::note_published(effects, &state.messages[messages..], state.level);
             }
             if state.events.len() > events {
                 event_stream::store_events(state, events, state.clock, tick, options, Some(effects));

@@ -8,11 +8,15 @@ use larder_engine::CommandSpec;
 use larder_engine::client::monitors;
 use larder_engine::exec::run::RunOutcome;
 use larder_engine::internal::blocked::DEFERRED_REPLY;
+use larder_engine::node::node_of;
 use larder_engine::scripting::busy::BUSY;
+use larder_engine::scripts::Scripts;
+use larder_engine::services::gaps;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Commands of one connection for one partition, in the order sent. They enter the log in one entry, next to each
@@ -213,16 +217,20 @@ impl Replies {
 
 /// The reply slots of an entry's sub-batches, in the order of its encoded batches; empty once they were answered.
 #[derive(Default)]
-pub struct ReplySlots(Mutex<Vec<oneshot::Sender<SubBatchOutcome>>>);
+pub struct ReplySlots {
+    waiting: Mutex<Vec<oneshot::Sender<SubBatchOutcome>>>,
+    /// Leads to the node whose subscribers depend on this replica's applying the entry.
+    scripts: Option<Arc<Scripts>>,
+}
 
 impl ReplySlots {
-    pub fn of(sub_batches: Vec<oneshot::Sender<SubBatchOutcome>>) -> Self {
-        Self(Mutex::new(sub_batches))
+    pub fn of(sub_batches: Vec<oneshot::Sender<SubBatchOutcome>>, scripts: Option<Arc<Scripts>>) -> Self {
+        Self { waiting: Mutex::new(sub_batches), scripts }
     }
 
     /// Takes the reply slots that are left.
     pub fn take(&self) -> Vec<oneshot::Sender<SubBatchOutcome>> {
-        std::mem::take(&mut *self.0.lock())
+        std::mem::take(&mut *self.waiting.lock())
     }
 
     /// Answers every sub-batch that is not answered yet with `outcome`.
@@ -230,6 +238,15 @@ impl ReplySlots {
         for done in self.take() {
             let _ = done.send(outcome());
         }
+    }
+
+    /// Answers them as uncertain. The entry may be committed, and no other replica sends its messages.
+    pub fn give_up(&self) {
+        let is_open = !self.waiting.lock().is_empty();
+        if is_open && let Some(node) = self.scripts.as_deref().and_then(node_of) {
+            gaps::report_unsent_commits(&*node);
+        }
+        self.answer_all(|| SubBatchOutcome::Uncertain);
     }
 }
 

@@ -13,7 +13,7 @@ use super::guarded::Partition;
 use super::recent_outcomes::{RecentOutcomes, RecordedOutcome, ReplySlices};
 use super::role::Role;
 use super::state::PartitionState;
-use super::sub_batch::{Replies, SubBatchOutcome};
+use super::sub_batch::Replies;
 use super::truncated::TruncatedEntry;
 use bytes::{Bytes, BytesMut};
 use larder_engine::exec::encoded_batch::{self, BatchReader};
@@ -99,7 +99,7 @@ impl TrackedRequests {
         self.recent.clear();
         self.sent.values_mut().for_each(|outcome| *outcome = Some(RecoveredOutcome::Unknown));
         for discarded in self.discarded.drain(..) {
-            discarded.waiting.answer_all(|| SubBatchOutcome::Uncertain);
+            discarded.waiting.give_up();
         }
     }
 

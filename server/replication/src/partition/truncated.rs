@@ -24,7 +24,7 @@ impl TruncatedEntry {
             matches!(&entry.payload, Payload::Normal(mutations) if (term, mutations.seed) == (self.term, self.seed));
         match returns {
             // The entry was committed after all, but its replies are not collected.
-            true => self.waiting.answer_all(|| SubBatchOutcome::Uncertain),
+            true => self.waiting.give_up(),
             false if term > self.term => {
                 self.waiting.answer_all(|| SubBatchOutcome::Refused(Refusal::NotLeader(None)));
             }
@@ -67,7 +67,7 @@ mod tests {
         ] {
             let at = partition(Role::Follower(None));
             let (done, mut outcome) = oneshot::channel();
-            let discarded = TruncatedEntry { seed: 7, term: 1, waiting: Arc::new(ReplySlots::of(vec![done])) };
+            let discarded = TruncatedEntry { seed: 7, term: 1, waiting: Arc::new(ReplySlots::of(vec![done], None)) };
             at.lock().tracked_requests.discard(discarded);
             for entry in &entries {
                 at.lock().reconcile_speculation(entry);
@@ -81,7 +81,7 @@ mod tests {
         at.lock().tracked_requests.discard(TruncatedEntry {
             seed: 7,
             term: 1,
-            waiting: Arc::new(ReplySlots::of(vec![done])),
+            waiting: Arc::new(ReplySlots::of(vec![done], None)),
         });
         at.lock().tracked_requests.lose_track();
         assert!(matches!(outcome.try_recv(), Ok(SubBatchOutcome::Uncertain)));

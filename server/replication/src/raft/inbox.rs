@@ -109,7 +109,7 @@ impl Inbox {
     /// for as long as it leads, so their outcome is reported as unknown now. The other sub-batches are refused.
     pub fn give_up(&self) {
         for waiting in self.proposed.lock().iter().filter_map(Weak::upgrade) {
-            waiting.answer_all(|| SubBatchOutcome::Uncertain);
+            waiting.give_up();
         }
         self.refuse_all();
         self.gave_up.store(true, Ordering::Release);

@@ -23,7 +23,6 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering as AtomicOrdering};
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// The type configuration of a partition's group.
 pub struct GroupTypes<RT = AlignedTickRuntime>(PhantomData<fn() -> RT>);
@@ -104,8 +103,8 @@ const TRUNCATED_WAIT: Duration = Duration::from_secs(3);
 
 impl SubBatchResponder {
     /// A responder for these sub-batches, in the order of the entry's encoded batches.
-    pub fn new(waiting: Vec<oneshot::Sender<SubBatchOutcome>>, finished: Box<dyn FnOnce() + Send>) -> Self {
-        Self { waiting: Arc::new(ReplySlots::of(waiting)), finished: Some(finished), refused: None, entry: None }
+    pub fn new(waiting: ReplySlots, finished: Box<dyn FnOnce() + Send>) -> Self {
+        Self { waiting: Arc::new(waiting), finished: Some(finished), refused: None, entry: None }
     }
 
     /// Marks the entry as speculatively executed by the replica `own`. If it is refused although no other replica
@@ -130,7 +129,7 @@ impl SubBatchResponder {
 impl Drop for SubBatchResponder {
     fn drop(&mut self) {
         // Dropped without a result: the group has stopped. The entry may be on other replicas.
-        self.waiting.answer_all(|| SubBatchOutcome::Uncertain);
+        self.waiting.give_up();
         if let Some(finished) = self.finished.take() {
             finished();
         }
@@ -141,8 +140,9 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
     fn on_complete(mut self, result: T) {
         let result: &dyn Any = &result;
         match result.downcast_ref::<ClientWriteResult<GroupTypes<RT>>>() {
+            // There are no replies if this replica got its items from one that had applied the entry.
+            Some(Ok(response)) if response.data.0.is_empty() => self.waiting.give_up(),
             Some(Ok(response)) => {
-                // There are no replies if this replica got its items from one that had applied the entry.
                 let mut replies = response.data.0.iter();
                 for done in self.waiting.take() {
                     let _ = done.send(replies.next().map_or(SubBatchOutcome::Uncertain, outcome));
@@ -153,7 +153,7 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
                     && forward.leader_id.is_none_or(|leader| leader == *own) =>
             {
                 refused.store(true, AtomicOrdering::Release);
-                self.waiting.answer_all(|| SubBatchOutcome::Uncertain);
+                self.waiting.give_up();
             }
             // openraft refuses before it appends, so nothing happened.
             Some(Err(ClientWriteError::ForwardToLeader(forward))) => {
@@ -172,11 +172,11 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
                 partition.run_or_defer(move |state| state.tracked_requests.discard(discarded));
                 drop(RT::spawn(async move {
                     RT::sleep(TRUNCATED_WAIT).await;
-                    waiting.answer_all(|| SubBatchOutcome::Uncertain);
+                    waiting.give_up();
                 }));
             }
             // Appended and then truncated or purged: another leader may have committed it.
-            _ => self.waiting.answer_all(|| SubBatchOutcome::Uncertain),
+            _ => self.waiting.give_up(),
         }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::node::{Bus, Link, NodePort};
+use larder_engine::node::{Bus, FeedCoverage, Link, NodePort};
 
 impl Bus for Node {
     fn ask_other_nodes(&self, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
@@ -26,6 +26,10 @@ impl Bus for Node {
 
     fn link_changes(&self) -> u64 {
         self.cluster.member().messages.link_changes()
+    }
+
+    fn feed_coverage(&self) -> FeedCoverage {
+        self.coverage_of_feeds()
     }
 
     fn leader_fingerprint(&self) -> Option<u64> {

@@ -3,6 +3,7 @@
 use super::Node;
 use larder_base::clock;
 use larder_base::ids::DatabaseNo;
+use larder_engine::node::FeedCoverage;
 use larder_keyspace::cache::Feed;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,6 +76,14 @@ impl Node {
             worst.uncovered += feed.uncovered().count();
         }
         all
+    }
+
+    pub(super) fn coverage_of_feeds(&self) -> FeedCoverage {
+        let feeds = self.feeds();
+        FeedCoverage {
+            lags: feeds.iter().any(|(_, feed)| lag_ms(feed) >= feed.progress.lag_max_ms || feed.has_pending_table()),
+            uncovered: feeds.iter().map(|(_, feed)| feed.uncovered().count()).sum(),
+        }
     }
 
     pub(super) fn feed_trouble(&self) -> Option<String> {

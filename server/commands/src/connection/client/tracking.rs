@@ -90,7 +90,7 @@ fn parse(context: &ConnectionContext<'_>, args: Args<'_>) -> Result<Options, Com
                 let may_be = |number: &u64| match clients.node_of(*number) {
                     // That port reveals no other connection.
                     _ if context.session.port == PortKind::Sentinel => false,
-                    Some(node) => clients.other_nodes.get(node).is_some(),
+                    Some(node) => clients.other_nodes.is_linked(node),
                     None => clients.numbered(*number).is_some(),
                 };
                 redirect = Some(u64::try_from(id).ok().filter(may_be).ok_or(NO_TARGET)?);

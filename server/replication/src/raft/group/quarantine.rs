@@ -198,7 +198,7 @@ async fn append_verdict<RT: AsyncRuntime>(group: &Group<RT>, mark: u64, accepted
         Arc::new(Mutations::verdict(accepted, state.level))
     };
     let (done, finished) = oneshot::channel::<()>();
-    let responder = SubBatchResponder::new(Vec::new(), Box::new(move || drop(done)));
+    let responder = SubBatchResponder::new(Default::default(), Box::new(move || drop(done)));
     let _ = group.raft.write(verdict).with_leader(leader).responder(responder).await;
     let _ = RT::timeout(SOURCE_CHECK_PERIOD, finished).await;
 }

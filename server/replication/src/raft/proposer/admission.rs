@@ -10,6 +10,7 @@ use crate::partition::entry::{LeaderId, LogId, Mutations};
 use crate::partition::memory::address_space::lower_limit;
 use crate::partition::memory::wait::MemoryWait;
 use crate::partition::speculation::{Speculation, SpeculationOutcome};
+use crate::partition::sub_batch::ReplySlots;
 use crate::partition::{Partition, Refusal, SubBatch, SubBatchOutcome, event_stream, sub_batch};
 use crate::raft::entry_builder::{EntryBuilder, Queue};
 use crate::raft::group::GroupHost;
@@ -60,7 +61,7 @@ pub(super) struct Proposal {
     pub is_speculative: bool,
     /// Whether its scripts run although memory is full.
     is_memory_full: bool,
-    /// Where its scripts are registered while they run.
+    /// Where its scripts are registered while they run. It also leads to the node, for [`ReplySlots::give_up`].
     scripts: Option<Arc<Scripts>>,
     reserved_bytes: usize,
     begun_ns: u64,
@@ -235,8 +236,13 @@ impl Admission {
                 state.senders.truncate(ENTRIES_MAX as usize - 1);
                 state.senders.push_front((seed, senders));
             }
-            let scripts = state.scripts.as_ref().filter(|_| has_scripts).cloned();
-            (state.clock, *state.keyspace.limits(), state.level, event_stream::stores_events(&state), scripts)
+            (
+                state.clock,
+                *state.keyspace.limits(),
+                state.level,
+                event_stream::stores_events(&state),
+                state.scripts.clone(),
+            )
         };
         // Keyspace notifications are stored in the same entry, so the commands have to run before it is proposed.
         let is_speculative = has_scripts || stores_events && !builder.is_order();
@@ -258,7 +264,8 @@ impl Admission {
     /// If a script of the proposal is busy, answers BUSY to the clients that wait behind it, in its entry or for a
     /// later one.
     pub fn refuse_if_busy(&mut self, proposal: &mut Proposal, cutoff: &Cutoff) {
-        let running = proposal.scripts.as_deref().and_then(node_of).zip(self.partition.worker());
+        let scripts = proposal.scripts.as_deref().filter(|_| proposal.builder.has_scripts());
+        let running = scripts.and_then(node_of).zip(self.partition.worker());
         if running.is_some_and(|(node, thread)| is_busy_on(&*node, thread)) {
             self.queue.put_back(proposal.builder.split_off(cutoff.close()));
             self.queue.refuse_as_busy(&self.inbox);
@@ -311,7 +318,7 @@ impl Admission {
         proposal: Proposal,
         leader: LeaderId,
     ) -> (Arc<Mutations>, SubBatchResponder, Option<SpeculativeProposal>) {
-        let Proposal { builder, mut mutations, is_speculative, reserved_bytes, begun_ns, .. } = proposal;
+        let Proposal { builder, mut mutations, is_speculative, reserved_bytes, begun_ns, scripts, .. } = proposal;
         debug_assert!(is_speculative || !builder.has_scripts(), "a script enters the log instead of its effects");
         let (batches, mut done) = sub_batch::split(builder.sub_batches);
         if !is_speculative {
@@ -326,7 +333,7 @@ impl Admission {
             inbox.finish_entry(begun_ns, boot_ns());
         };
         let mutations = Arc::new(mutations);
-        let responder = SubBatchResponder::new(done, Box::new(release));
+        let responder = SubBatchResponder::new(ReplySlots::of(done, scripts), Box::new(release));
         let speculated = is_speculative.then(|| SpeculativeProposal::new(leader, Arc::clone(&mutations)));
         let responder = match &speculated {
             Some(speculated) => responder.of_speculated(leader.node_id, &speculated.refused),

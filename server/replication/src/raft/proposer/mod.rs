@@ -225,7 +225,8 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         let (inbox, boot_ns) = (Arc::clone(&self.inbox), self.host.env.boot_ns);
         let begun_ns = boot_ns();
         inbox.window.begin();
-        let responder = SubBatchResponder::new(Vec::new(), Box::new(move || inbox.finish_entry(begun_ns, boot_ns())));
+        let responder =
+            SubBatchResponder::new(Default::default(), Box::new(move || inbox.finish_entry(begun_ns, boot_ns())));
         let responder = responder.of_speculated(speculated.leader.node_id, &speculated.refused);
         self.append(Arc::clone(&speculated.mutations), responder, speculated.leader).await;
     }
