@@ -193,3 +193,26 @@ fn events_are_kept_together_with_their_changes_while_a_leader_fails() {
     }
     assert_eq!(digests[0], digests[1]);
 }
+
+#[test]
+fn the_stream_is_refused_where_it_would_miss_events() {
+    const SET: &str = "CONFIG SET notify-keyspace-events A notify-keyspace-stream events";
+    let small = Cluster::start(3, &[]);
+    assert_eq!(small[0].say(SET), "OK");
+    assert!(small[1].say("LARDER KEYS SPREAD").contains("notify-keyspace-stream needs single-partition mode"));
+    assert_eq!([small[2].say("SET a 1"), small[2].say("XLEN events")], ["OK", "1"]);
+    drop(small);
+
+    let large = Cluster::start(4, &["--notify-keyspace-events", "A", "--notify-keyspace-stream", "events"]);
+    large.wait_balanced();
+    assert!(large[0].say("SET a 1").starts_with("MISCONF notify-keyspace-stream"));
+    assert_eq!(
+        large[0].connect().unwrap().command(&[b"CONFIG", b"SET", b"notify-keyspace-stream", b""]).unwrap().text(),
+        "OK"
+    );
+    assert!(large[0].say(SET).contains("larder keys together"));
+    assert_eq!([large[0].say("SET a 1"), large[0].say("EXISTS events")], ["OK", "0"]);
+    assert_eq!(large[0].say("LARDER KEYS TOGETHER"), "OK");
+    large[0].wait_reply(SET, "OK");
+    assert_eq!([large[3].say("SET b 1"), large[3].say("XLEN events")], ["OK", "1"]);
+}

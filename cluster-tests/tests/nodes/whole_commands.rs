@@ -147,6 +147,20 @@ fn blocked_clients_are_served_between_the_commands_of_a_pipeline() {
             assert_eq!(producer.words("DEL q").unwrap().integer(), 0);
             assert_eq!(worker.read().unwrap().elements()[1].text(), "d");
 
+            let push = "EVAL return(redis.call('LPUSH',KEYS[1],'f')) 1 q";
+            for lines in [
+                &["LPUSH q f", "DEL q a b c"][..],
+                &[push, "EVAL return(redis.call('DEL',KEYS[1])) 1 q"],
+                &["LPUSH q f", "SET {q}k 1", "MULTI", "LTRIM q 1 0", "INCR {q}k", "EXEC", "GET {q}k"],
+            ] {
+                let mut worker = block(&cluster, "q", &[1]).remove(0);
+                let replies = pipeline(&mut producer, lines);
+                assert_eq!(worker.read().unwrap().shown(), "q f", "{replicas} {keys} at node {node}: {lines:?}");
+                if let [.., executed, read] = &replies[2..] {
+                    assert_eq!([executed.shown(), read.shown()], ["OK 2", "2"]);
+                }
+            }
+
             let mut worker = block(&cluster, "q", &[1]).remove(0);
             pipeline(&mut producer, &["MULTI", "LPUSH q hidden", "DEL q", "EXEC", "LPUSH q e"]);
             assert_eq!(worker.read().unwrap().elements()[1].text(), "e");
@@ -193,6 +207,26 @@ fn keys_are_counted_once_beside_renames() {
             assert_eq!(counts, [WORKERS * EACH; 3], "{nodes} {keys}");
         }
     }
+}
+
+#[test]
+fn a_single_node_counts_no_half_of_an_mset_or_del() {
+    let cluster = Cluster::start(1, &["--keys", "spread", "--threads", "4"]);
+    let (mut client, is_over) = (connect(&cluster, 0), AtomicBool::new(false));
+    let sizes: BTreeSet<_> = thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                let mut writer = connect(&cluster, 0);
+                while !is_over.load(Relaxed) {
+                    pipeline(&mut writer, &["MSET a 1 b 1 c 1 d 1", "DEL a b c d", "MSET a 1 b 1 c 1 d 1"].repeat(7));
+                }
+            });
+        }
+        let sizes = (0..5_000).map(|_| client.say("DBSIZE")).collect();
+        is_over.store(true, Relaxed);
+        sizes
+    });
+    assert!(sizes.iter().all(|size| size == "0" || size == "4"), "{sizes:?}");
 }
 
 #[test]

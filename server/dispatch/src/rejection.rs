@@ -10,6 +10,9 @@ use std::io::Write;
 /// Maximum bytes of a client's input that an error repeats (Redis: 128).
 const REPEATED_BYTES_MAX: usize = 128;
 
+const NO_EVENT_STREAM: &str =
+    "MISCONF notify-keyspace-stream needs single-partition mode: run `larder keys together`, or unset it";
+
 /// Why a command was not executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rejection {
@@ -49,6 +52,8 @@ pub enum Rejection {
     Down,
     /// An earlier write of the pipeline got `Down` or `Uncertain`.
     BehindFailedWrite,
+    /// `notify-keyspace-stream` is set, but the cluster cannot leave sharded mode.
+    NoEventStream,
     /// The mode changed while a command on all partitions was in flight. It is executed again.
     KeysMoved,
     /// The command was proposed or sent, and its outcome is unknown.
@@ -141,6 +146,7 @@ impl Rejection {
             Self::TooFewReplicas => "NOREPLICAS Not enough good replicas to write.",
             Self::Down => "CLUSTERDOWN The cluster is down",
             Self::BehindFailedWrite => "CLUSTERDOWN The cluster is down: an earlier write of this pipeline has failed",
+            Self::NoEventStream => NO_EVENT_STREAM,
             Self::Loading => "LOADING Larder is loading the dataset in memory",
             Self::KeysMoved | Self::Uncertain => {
                 "UNCERTAIN the command was proposed and may or may not have been applied"

@@ -28,11 +28,11 @@ pub fn requests(batch: &[u8]) -> impl Iterator<Item = Range<usize>> {
 }
 
 /// A script does not say whether it continues a transaction. But a transaction with scripts has a sub-batch of its own,
-/// in which all other commands say so. Scripts alone count as one, unless they are tentative.
+/// in which all other commands say so. Scripts alone count as one, unless they are tentative or pipelined.
 fn is_one_transaction(batch: &[u8]) -> bool {
     let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
-        if command.options.confinement == Confinement::Tentative {
+        if command.options.confinement == Confinement::Tentative || command.options.is_pipelined {
             return false;
         } else if !command.spec.runs_scripts && command.spec.id != REQUEST_ID.id {
             return command.continues;

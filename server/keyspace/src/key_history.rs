@@ -5,7 +5,8 @@
 //! reader. From the histories it computes a [`Cut`], which has each command whole or not at all.
 //!
 //! A history is a sequence of *groups*. One begins with the COMMIT or the APPLY of a distributed transaction, and
-//! another after each APPLY. So a group holds whole commands, or one partition's share of a transaction. The cut has
+//! another after each APPLY. A command that writes several solo partitions under their locks counts as a transaction.
+//! So a group holds whole commands, or one partition's share of a transaction. The cut has
 //!
 //! 1. the groups that begin before their history's mark, and so all that was acknowledged before the reader began;
 //! 2. with a group, the other groups of its transaction;
@@ -87,6 +88,12 @@ pub fn open(keyspace: &mut Keyspace, id: u64, now_ns: u64) {
 pub fn mark(keyspace: &mut Keyspace, id: u64) {
     let histories = keyspace.all_mut().flat_map(|region| &mut region.key_histories.0);
     histories.filter(|history| history.id == id).for_each(|history| history.put(MARK, b""));
+}
+
+/// Whether any reader has a history here.
+#[inline]
+pub fn is_open(keyspace: &Keyspace) -> bool {
+    !keyspace.own.key_histories.is_empty()
 }
 
 /// Begins a group, with the id of its transaction if it has one.

@@ -46,7 +46,13 @@ impl Coordinator {
     }
 
     async fn await_keyed(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
-        match self.router.await_delivery(routed, sent, now).await {
+        let first = self.router.await_delivery(routed, sent, now).await;
+        self.complete(routed, first).await
+    }
+
+    /// Follows keys that have moved, and delivers deferred commands.
+    async fn complete(&self, routed: &RoutedBatch, first: Delivery) -> Delivery {
+        match first {
             Delivery::Failed(Failure::KeysMoved) if routed.batch.keyed => Box::pin(self.reroute(routed)).await,
             Delivery::Applied(replies) if replies.first_deferred().is_some() => {
                 Delivery::Applied(self.deliver_deferred(routed, replies).await)
@@ -135,13 +141,19 @@ impl Coordinator {
     }
 
     /// [`Coordinator::deliver_all`] for batches of independent commands: if a leader is out of memory, the commands
-    /// that need no memory still run.
+    /// that need no memory still run. Of a batch with transactions, the caller has to deliver the deferred commands.
     pub async fn deliver_independent(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
         self.router.deliver_with(routed_batches, now, |routed, sent| self.await_independent(routed, sent, now)).await
     }
 
     async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
-        let settled = match self.await_keyed(routed, sent, now).await {
+        let first = match self.router.await_delivery(routed, sent, now).await {
+            Delivery::Applied(replies) if routed.whole && replies.first_deferred().is_some() => {
+                return Delivery::Applied(replies);
+            }
+            first => first,
+        };
+        let settled = match self.complete(routed, first).await {
             Delivery::Applied(replies) if !routed.batch.scripts => return Delivery::Applied(replies),
             settled @ Delivery::Applied(_) => settled,
             failed => Box::pin(self.deliver_unrefused(routed, failed)).await,

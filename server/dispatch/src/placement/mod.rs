@@ -37,7 +37,7 @@ use migration::Migrator;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -52,8 +52,6 @@ const STABLE_PERIODS: u32 = 4;
 pub struct KeyPlacement {
     router: Arc<Router>,
     resolver: Arc<Resolver>,
-    /// Boot time until which storing keyspace notifications does not cause a change to single-partition mode.
-    notifications_suspended_until_ns: AtomicU64,
     /// Whether a background task is waiting to change to single-partition mode.
     is_merge_deferred: AtomicBool,
     /// Whether the learner has had the time to find the rules that sharded mode needs.
@@ -69,7 +67,6 @@ impl KeyPlacement {
         Self {
             router: Arc::clone(router),
             resolver: Arc::clone(resolver),
-            notifications_suspended_until_ns: AtomicU64::new(0),
             is_merge_deferred: false.into(),
             has_learned: false.into(),
             migration_lacks_memory: false.into(),

@@ -2,7 +2,6 @@
 //! needs a distributed transaction.
 
 use super::KeyPlacement;
-use crate::clock::ClockReading;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_base::map_epoch::{KeyOrder, KeyPlan};
@@ -29,9 +28,6 @@ const COLOCATION_PERIOD: Duration = Duration::from_millis(500);
 
 /// A change of mode that is still under way after this long counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-
-/// How long keyspace notifications are not stored after a failed change to single-partition mode.
-const EVENTS_RETRY_NS: u64 = 10_000_000_000;
 
 pub(super) enum Progress {
     Done,
@@ -112,24 +108,6 @@ impl KeyPlacement {
         state.keys.stay_merged
             || !self.keys_stay_spread()
                 && (state.stays_single_partition() || !state.keys.is_busy && !has_outgrown_one_partition(state))
-    }
-
-    /// Whether keyspace notifications are stored in a stream, for which writes need single-partition mode.
-    #[inline(always)]
-    pub fn stores_notifications(&self, now: ClockReading) -> bool {
-        self.router.node.settings().live().stores_notifications()
-            && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns
-    }
-
-    /// Suspends storing keyspace notifications after a failed change of mode, so that writes can run in sharded mode.
-    pub fn suspend_notification_stream(&self, now: ClockReading) {
-        if self.stores_notifications(now) {
-            self.notifications_suspended_until_ns.store(now.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
-            tracing::warn!(
-                "keyspace notifications are not stored in notify-keyspace-stream: keys are spread, and cannot be \
-                 merged"
-            );
-        }
     }
 
     /// Changes to single-partition mode if `merged` is set, and otherwise to sharded mode.
@@ -214,6 +192,10 @@ impl KeyPlacement {
         let plan = self.router.node.key_plan();
         if self.router.routes.is_single_partition() == merged && !plan.under_way {
             return Progress::Done;
+        }
+        if !merged && !plan.under_way && self.router.node.settings().live().stores_notifications() {
+            let reason = "notify-keyspace-stream needs single-partition mode; unset it first".to_owned();
+            return Progress::Failed(MergeError { refused: true, reason });
         }
         if merged && !plan.under_way && !self.has_initial_layout() {
             return Progress::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });

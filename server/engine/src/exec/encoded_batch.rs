@@ -4,7 +4,7 @@
 //! varint` and `user: varint` if the flags announce them, `argc: varint`, and `argc` times `length: varint, bytes`.
 //! Integers are little endian, varints are LEB128. The name (argument 0) is left out, since the id implies it; an
 //! encoded subcommand includes the argument that names the subcommand. One of the two upper bits of a script's id may
-//! be set, for its [`Confinement`].
+//! be set, for its [`Confinement`]. Both stand for a final script that [is pipelined](CommandOptions::is_pipelined).
 
 use crate::spec::{CommandSpec, table};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -35,6 +35,9 @@ const USER: u8 = 128;
 /// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
 const DATABASES: u8 = 8;
 
+/// The upper bits of the id of a pipelined script. Internal commands have them, too.
+const PIPELINED: u16 = 0xC000;
+
 /// What happens if a script leaves the slot of its keys in sharded mode. The values are bits of its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[repr(u16)]
@@ -49,13 +52,14 @@ pub enum Confinement {
 }
 
 impl Confinement {
-    /// Splits an encoded id into the command's id and its confinement.
+    /// Splits an encoded id into the command's id, its confinement, and whether it is a pipelined script.
     #[inline]
-    fn split(id: u16) -> (u16, Self) {
+    fn split(id: u16) -> (u16, Self, bool) {
         match id >> 14 {
-            1 => (id ^ Self::Tentative as u16, Self::Tentative),
-            2 => (id ^ Self::Final as u16, Self::Final),
-            _ => (id, Self::ClusterPort),
+            1 => (id ^ Self::Tentative as u16, Self::Tentative, false),
+            2 => (id ^ Self::Final as u16, Self::Final, false),
+            3 if id < table::FIRST_INTERNAL_ID => (id ^ PIPELINED, Self::Final, true),
+            _ => (id, Self::ClusterPort, false),
         }
     }
 }
@@ -96,6 +100,8 @@ pub struct CommandOptions {
     pub user: UserNo,
     /// Only scripts use this.
     pub confinement: Confinement,
+    /// Whether a script is known to be outside of a transaction. Encoded only for a final one.
+    pub is_pipelined: bool,
 }
 
 impl Default for CommandOptions {
@@ -109,6 +115,7 @@ impl Default for CommandOptions {
             full: false,
             user: UserNo::default(),
             confinement: Confinement::default(),
+            is_pipelined: false,
         }
     }
 }
@@ -148,7 +155,12 @@ pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, a
     let user = if spec.needs_user() { options.user } else { UserNo::default() };
     let options = CommandOptions { full: options.full && spec.runs_scripts, user, ..options };
     out.reserve(16 + args.iter().map(|arg| arg.len() + 5).sum::<usize>());
-    let id = (if spec.runs_scripts { spec.id | options.confinement as u16 } else { spec.id }).to_le_bytes();
+    let id = match options.confinement {
+        _ if !spec.runs_scripts => spec.id,
+        Confinement::Final if options.is_pipelined => spec.id | PIPELINED,
+        confinement => spec.id | confinement as u16,
+    };
+    let id = id.to_le_bytes();
     if options.database == DatabaseNo::FIRST
         && options.databases == DATABASES_DEFAULT
         && options.user == UserNo::default()
@@ -290,7 +302,7 @@ impl<'a> BatchReader<'a> {
         }
         let start = self.at;
         let header = self.batch.get(self.at..self.at + 3).ok_or(BatchError::Malformed)?;
-        let (id, confinement) = Confinement::split(u16::from_le_bytes([header[0], header[1]]));
+        let (id, confinement, is_pipelined) = Confinement::split(u16::from_le_bytes([header[0], header[1]]));
         let flags = header[2];
         self.at += 3;
         let mut options = CommandOptions {
@@ -298,6 +310,7 @@ impl<'a> BatchReader<'a> {
             no_touch: flags & NO_TOUCH != 0,
             scope: scope_of_flags(flags),
             confinement,
+            is_pipelined,
             ..CommandOptions::default()
         };
         if flags & DATABASE != 0 {

@@ -20,6 +20,7 @@ use super::runner::redirects;
 use super::transaction::queue::Transaction;
 use super::transaction::selected_after;
 use super::{ClientExecutor, Next, Prerequisite};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_config::OomCause;
@@ -86,12 +87,17 @@ impl ClientExecutor {
         if admitted.is_ok() && self.follows_failed_write(entry, args) {
             admitted = Err(Rejection::BehindFailedWrite);
         }
+        if admitted.is_ok() && self.runner.cached.stores_events && self.stores_events_elsewhere(entry, args) {
+            if !self.retry.lacks_event_stream {
+                return Some(Next::Retry(Prerequisite::EventStream));
+            }
+            if self.runner.dispatcher.node.level() >= FeatureLevel::COMPLETE_EVENT_STREAM {
+                admitted = Err(Rejection::NoEventStream);
+            }
+        }
         if let Err(rejection) = admitted {
             self.reject(entry, rejection, args, out);
             return Some(Next::Done);
-        }
-        if self.runner.cached.stores_events && self.stores_events_elsewhere(entry) {
-            return Some(Next::Retry(Prerequisite::SinglePartition));
         }
         if entry.spec.runs_scripts {
             self.runner.is_full = candidate.is_full;
@@ -99,6 +105,8 @@ impl ClientExecutor {
                 && gates::is_tentative(&self.gate_state(), entry)
                 && !redirects::is_at_replica(&self.runner, candidate);
             self.runner.confinement = if is_tentative { Confinement::Tentative } else { Confinement::Final };
+            self.runner.is_pipelined =
+                self.transaction.is_none() && self.runner.dispatcher.node.level() >= FeatureLevel::DEFERRED_COMMANDS;
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
@@ -142,12 +150,10 @@ impl ClientExecutor {
         self.has_failed_write && self.writes(entry, args) && !planted(Bug::WriteFollowsFailure)
     }
 
-    /// Whether a write, or a transaction that begins, may cause notifications whose stream is in another partition.
+    /// Whether a command may cause notifications whose stream is in another partition.
     #[cold]
-    fn stores_events_elsewhere(&self, entry: &CommandEntry) -> bool {
-        let may_write = entry.is_write() || entry.controls(Control::Multi);
-        // A change of mode would end watches in several partitions.
-        may_write && self.gate_state().may_distribute() && self.transaction.is_none() && self.watches.all.len() <= 1
+    fn stores_events_elsewhere(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
+        !self.runner.cached.map.is_single && self.writes(entry, args)
     }
 
     /// Counts and answers a command that was not admitted.

@@ -98,6 +98,8 @@ struct RetryState {
     sought: Option<usize>,
     /// The command for which the busy-script check ran, and its result.
     busy: Option<(usize, bool)>,
+    /// Whether the change to the mode that `notify-keyspace-stream` needs has failed.
+    lacks_event_stream: bool,
     /// How often a command has waited for a tentative script.
     script_waits: u32,
     /// How often reads were held until a sub-batch was answered.
@@ -125,6 +127,8 @@ enum Prerequisite {
     Order,
     /// The cluster has changed to single-partition mode, or failed to.
     SinglePartition,
+    /// The same for a write whose notifications are stored.
+    EventStream,
     /// The other nodes were asked for the script that it names.
     Script,
     /// It is known whether a script is busy.
@@ -311,9 +315,8 @@ impl ClientExecutor {
         larder_base::activity::note(self.runner.cached.now.boot_ns);
         self.runner.recorder.set_time(self.runner.cached.now.boot_ns);
         self.read_routes();
-        self.runner.cached.stores_events =
-            self.runner.dispatcher.placement.stores_notifications(self.runner.cached.now);
         let live = self.runner.dispatcher.node.settings().live();
+        self.runner.cached.stores_events = live.stores_notifications();
         (self.runner.session.databases, self.runner.cached.pipeline_order) = (live.databases(), live.pipeline_order());
         (self.retry, self.spent) = (RetryState::default(), 0);
         let clients = self.runner.dispatcher.node.clients();
@@ -346,14 +349,12 @@ impl ClientExecutor {
         self.flush(out).await;
         match prerequisite {
             Prerequisite::Order => {}
-            Prerequisite::SinglePartition if !self.runner.cached.stores_events => {
+            Prerequisite::SinglePartition => {
                 Box::pin(self.runner.dispatcher.coordinator.choose_single_partition()).await;
             }
-            Prerequisite::SinglePartition => {
-                if !Box::pin(self.runner.dispatcher.placement.merge_keys()).await {
-                    self.runner.dispatcher.placement.suspend_notification_stream(self.runner.cached.now);
-                    self.runner.cached.stores_events = false;
-                }
+            Prerequisite::EventStream => {
+                let placement = &self.runner.dispatcher.placement;
+                self.retry.lacks_event_stream = !(placement.prefers_merge() && Box::pin(placement.merge_keys()).await);
             }
             Prerequisite::Script => {
                 let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Completes the replies of a batch: those that are outstanding behind later commands, errors, and CLIENT REPLY.
 
-use super::batcher::delivery::{deliver_segments, is_divisible};
+use super::batcher::delivery::{deliver_segments, segments_left};
 use super::batcher::only_partition;
 use super::gates::Candidate;
 use super::keyed::Cursor;
@@ -138,9 +138,9 @@ impl ClientExecutor {
                     false => Box::pin(self.batcher.deliver(dispatcher, &batched[0], segments)).await,
                 };
             }
-            if !segments.is_empty() && is_divisible(&delivered[sub_batch]) {
+            if let Some(left) = segments_left(&routed_batches[sub_batch], segments, &delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
-                deliver_segments(dispatcher, refused, segments, &mut placeholders, &mut delivered).await;
+                deliver_segments(dispatcher, refused, &left, &mut placeholders, &mut delivered).await;
             }
         }
         drop(in_flight);

@@ -240,6 +240,8 @@ impl Partition {
         state.committed_stats = Some(stats);
         let before = state.take_outbox();
         let mut applying = EntryApplier::begin_speculation(&mut state, mutations, is_full);
+        // The proposer may have refused sub-batches already, while another script held the lock.
+        applying.cutoff = Some(cutoff);
         let end = move |mut applying: EntryApplier, state: &mut PartitionState| {
             let (changes, commands) = (applying.take_changes(), applying.commands_of());
             let applied = applying.end(state);
@@ -263,7 +265,6 @@ impl Partition {
             Ok(false) => {}
             Err(error) => return SpeculationStart::Done(Err(error)),
         }
-        applying.cutoff = Some(cutoff);
         let work = self.begin_offload(state);
         let (done, first) = oneshot::channel();
         let partition = Arc::clone(self);

@@ -64,7 +64,17 @@ impl Metadata for Node {
 
     fn set_cluster_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
         let cluster = Arc::clone(&self.cluster);
-        self.on_core(async move { cluster.set_cluster_settings(settings).await })
+        let stores_events = settings.get("notify-keyspace-stream").is_some_and(|stream| !stream.is_empty());
+        let dispatcher = self.dispatcher().filter(|_| stores_events);
+        self.on_core(async move {
+            if let Some(dispatcher) = dispatcher
+                && !dispatcher.placement.merge_keys().await
+            {
+                let reason = "notify-keyspace-stream needs single-partition mode: run `larder keys together` first";
+                return Err(UpdateError::Refused(reason.to_owned()));
+            }
+            cluster.set_cluster_settings(settings).await
+        })
     }
 
     fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {

@@ -73,10 +73,19 @@ impl PipelineBatcher {
     }
 }
 
-/// Whether a sub-batch was refused because not all of it could be executed.
-pub fn is_divisible(delivered: &Delivery) -> bool {
+/// The segments that have not run: all of a sub-batch that was refused because not all of it could be executed, or
+/// those that have given way to blocked clients.
+pub fn segments_left(routed: &RoutedBatch, segments: &[Segment], delivered: &Delivery) -> Option<Vec<Segment>> {
     use Failure::{DiskFull, KeysMoved, KeysSpread, OutOfMemory, TooFewReplicas};
-    matches!(delivered, Delivery::Failed(OutOfMemory | DiskFull | TooFewReplicas | KeysSpread | KeysMoved))
+    let index = match delivered {
+        _ if segments.is_empty() => return None,
+        Delivery::Failed(OutOfMemory | DiskFull | TooFewReplicas | KeysSpread | KeysMoved) => 0,
+        Delivery::Applied(replies) => replies.first_deferred()?,
+        _ => return None,
+    };
+    let mut left = segments[segments.partition_point(|segment| segment.index <= index) - 1..].to_vec();
+    left[0] = Segment { index, byte: routed.batch.commands(0..index).bytes.len(), ..left[0] };
+    Some(left)
 }
 
 /// The commands of the segment at position `at`.
@@ -131,7 +140,7 @@ pub async fn deliver_segments(
         has_failed_write |= writes && outcomes.iter().any(Delivery::is_outage);
         delivered.extend(outcomes);
     }
-    for placeholder in placeholders.iter_mut().filter(|placeholder| placeholder.sub_batch == sub_batch) {
+    for placeholder in placeholders.iter_mut().filter(|it| it.sub_batch == sub_batch && it.index >= segments[0].index) {
         let at = segments.partition_point(|segment| segment.index <= placeholder.index) - 1;
         (placeholder.sub_batch, placeholder.index) =
             (places[at].0, places[at].1 + placeholder.index - segments[at].index);

@@ -4,7 +4,7 @@
 use super::Runner;
 use super::all_partitions::port_of;
 use super::distributed::Occasion;
-use super::local_fanout::{Guards, lock_partitions};
+use super::local_fanout::{Guards, begin_key_group, end_key_group, lock_partitions};
 use crate::executor::gates::Candidate;
 use bytes::{Bytes, BytesMut};
 use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
@@ -94,11 +94,17 @@ impl Runner {
         }
         let (mut results, mut all, mut left) =
             (Vec::with_capacity(fragments.len()), RunOutcome::default(), self.cached.read_bytes_max);
+        if entry.is_write() {
+            begin_key_group(&mut guards);
+        }
         for (fragment, guard) in fragments.iter().zip(&mut guards) {
             let (reply, ran) = self.run_fragment(entry, run, guard, fragment.command.get(0))?;
             left = left.checked_sub(reply.len()).ok_or(DeferReason::Expensive)?;
             all += ran;
             results.push(Ok(reply));
+        }
+        if entry.is_write() {
+            end_key_group(&mut guards);
         }
         self.recorder.add(all);
         Ok(results)

@@ -6,7 +6,7 @@
 use super::Runner;
 use crate::executor::gates::Candidate;
 use crate::executor::recorder::{Completion, Took};
-use larder_base::ids::PartitionId;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_dispatch::Dispatcher;
 use larder_dispatch::local_check::{WholePartition, check_local};
 use larder_engine::error::CommandError;
@@ -14,13 +14,29 @@ use larder_engine::exec::context::Context;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
-use larder_keyspace::{PrefetchStep, Scope};
+use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::{PrefetchStep, Scope, key_history};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{PartitionGuard, Role};
 use smallvec::SmallVec;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum keys on this path, so that locks are held for microseconds only.
 const KEYS_MAX: usize = 128;
+
+/// Makes a concurrent KEYS or DBSIZE see the next writes to these partitions together, as those of a transaction.
+pub(super) fn begin_key_group(guards: &mut [PartitionGuard<'_>]) {
+    static GROUPS: AtomicU64 = AtomicU64::new(0);
+    if guards.iter().any(|guard| key_history::is_open(&guard.keyspace)) {
+        // No coordinator has this incarnation.
+        let id = TransactionId { node: NodeNo(0), incarnation: 0, number: GROUPS.fetch_add(1, Ordering::Relaxed) };
+        guards.iter_mut().for_each(|guard| key_history::begin_group(&mut guard.keyspace, Some(id)));
+    }
+}
+
+pub(super) fn end_key_group(guards: &mut [PartitionGuard<'_>]) {
+    guards.iter_mut().for_each(|guard| key_history::begin_group(&mut guard.keyspace, None));
+}
 
 /// A key of the command.
 #[derive(Clone, Copy)]
@@ -179,10 +195,12 @@ impl Runner {
             }
         }
         let options = self.options();
+        begin_key_group(guards);
         for (key, at) in keys.iter().zip((1..).step_by(2)) {
             let invocation = self.invocation(Caller::Connection, options, seed);
             guards[key.guard].store_string(key.hash, &args[at], &args[at + 1], invocation);
         }
+        end_key_group(guards);
         out.ok();
         Some(RunOutcome { changes: keys.len() as u64, ..RunOutcome::default() })
     }

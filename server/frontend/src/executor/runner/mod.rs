@@ -58,6 +58,8 @@ pub struct Runner {
     pub is_full: bool,
     /// What happens if its last script leaves its slot.
     pub confinement: Confinement,
+    /// See [`CommandOptions::is_pipelined`], for its last script.
+    pub is_pipelined: bool,
     pub rng: SplitMix,
     pub client_id: ClientId,
 }
@@ -98,6 +100,7 @@ impl Runner {
             written: WrittenPartitions::default(),
             is_full: false,
             confinement: Confinement::default(),
+            is_pipelined: false,
             rng: SplitMix::new(seed),
             client_id: ClientId::new(dispatcher.routes.me(), session.client.id),
             dispatcher,
@@ -155,6 +158,7 @@ impl Runner {
             full: self.is_full,
             user,
             confinement: self.confinement,
+            is_pipelined: self.is_pipelined,
         }
     }
 

@@ -12,6 +12,8 @@ const BYTES_MIN: u64 = 1 << 20;
 const BYTES_MAX: u64 = 1 << 30;
 /// What must be left for everything else.
 const SPARE_BYTES: u64 = 64 << 20;
+/// The margin above a container's ceiling has room for a result of this length, so reads go on at the ceiling.
+const CONTAINER_BYTES_MIN: isize = 32 << 20;
 /// The limit of a replica that has left or failed ends after this time.
 const REPORT_AGE_MAX_NS: u64 = 10_000_000_000;
 
@@ -22,7 +24,7 @@ pub struct Headroom(AtomicU32);
 impl Headroom {
     /// Measures it, for a process that calls this periodically, and whose container has this much room.
     pub fn measure(&self, container_room: Option<isize>) {
-        let in_container = container_room.map(|room| room.max(0) as u64 + SPARE_BYTES);
+        let in_container = container_room.map(|room| room.max(CONTAINER_BYTES_MIN) as u64 + SPARE_BYTES);
         self.0.store(value_bytes_max(os::unmapped_bytes_allowed().into_iter().chain(in_container).min()), Relaxed);
     }
 

@@ -17,7 +17,8 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::blocked::{DEFERRED, may_feed, only_adds};
-use larder_engine::internal::transaction::{self, claims};
+use larder_engine::internal::transaction;
+use larder_engine::internal::transaction::claims::{self, Claim};
 use larder_engine::requests::requests;
 use larder_engine::spec::key_positions::key_positions;
 use std::collections::BTreeMap;
@@ -65,8 +66,12 @@ pub fn give_way(partition: &Arc<Partition>, state: &mut PartitionState, sub_batc
 
 #[inline(never)]
 fn defer_and_hold(partition: &Arc<Partition>, state: &mut PartitionState, mut sub_batch: SubBatch) -> Option<SubBatch> {
-    if state.level < FeatureLevel::DEFERRED_COMMANDS || transaction::is_step(&sub_batch.encoded) {
+    if state.level < FeatureLevel::DEFERRED_COMMANDS {
         return Some(sub_batch);
+    }
+    if transaction::is_step(&sub_batch.encoded) {
+        let takes = step_takes(&sub_batch.encoded, |key| state.waiters.has_older(key, u64::MAX));
+        return if takes { hold(partition, state, sub_batch) } else { Some(sub_batch) };
     }
     let waiters = &mut state.waiters;
     let horizon = waiters.pipelines.horizons.remove(&sub_batch.client).unwrap_or(waiters.next_id());
@@ -81,12 +86,33 @@ fn defer_and_hold(partition: &Arc<Partition>, state: &mut PartitionState, mut su
         }
         waiters.pipelines.horizons.extend((sub_batch.client != ClientId::NONE).then_some((sub_batch.client, horizon)));
     }
-    if !(takes && (state.keyspace.has_touched() || waiters.has_pending() || !waiters.is_between_rounds())) {
+    if takes { hold(partition, state, sub_batch) } else { Some(sub_batch) }
+}
+
+/// Holds a sub-batch until the next round is over, unless no blocked command can be served.
+fn hold(partition: &Arc<Partition>, state: &mut PartitionState, sub_batch: SubBatch) -> Option<SubBatch> {
+    let waiters = &mut state.waiters;
+    if !state.keyspace.has_touched() && !waiters.has_pending() && waiters.is_between_rounds() {
         return Some(sub_batch);
     }
     waiters.pipelines.held.push(sub_batch);
     unblock_task::attend(partition, waiters);
     None
+}
+
+/// Whether a step of a distributed transaction locks or changes an awaited key. Steps that release locks never wait.
+fn step_takes(batch: &[u8], is_awaited: impl Fn(&Awaited) -> bool) -> bool {
+    let (mut reader, mut takes) = (BatchReader::new(batch), false);
+    while let Ok(Some(command)) = reader.next_command() {
+        claims::each_changed(command.spec, command.args, |claim| {
+            takes |= match claim {
+                Claim::Key(key) => is_awaited(&(command.options.database, Arc::from(key))),
+                Claim::Slot(_) => false,
+                Claim::All => true,
+            };
+        });
+    }
+    takes
 }
 
 /// What a sub-batch means to blocked commands.
