@@ -206,13 +206,18 @@ fn the_stream_is_refused_where_it_would_miss_events() {
     let large = Cluster::start(4, &["--notify-keyspace-events", "A", "--notify-keyspace-stream", "events"]);
     large.wait_balanced();
     assert!(large[0].say("SET a 1").starts_with("MISCONF notify-keyspace-stream"));
+    wait_until("status names the cause", LIMIT, || {
+        let status = large[0].say("LARDER STATUS");
+        status.contains("notify-keyspace-stream stores no events").then_some(()).ok_or(status)
+    });
+    assert_eq!([large[0].say("PUBLISH news x"), large[0].say("PFCOUNT a")], ["0", "0"]);
     assert_eq!(
         large[0].connect().unwrap().command(&[b"CONFIG", b"SET", b"notify-keyspace-stream", b""]).unwrap().text(),
         "OK"
     );
     assert!(large[0].say(SET).contains("larder keys together"));
     assert_eq!([large[0].say("SET a 1"), large[0].say("EXISTS events")], ["OK", "0"]);
-    assert_eq!(large[0].say("LARDER KEYS TOGETHER"), "OK");
+    large[0].wait_reply("LARDER KEYS TOGETHER", "OK");
     large[0].wait_reply(SET, "OK");
     assert_eq!([large[3].say("SET b 1"), large[3].say("XLEN events")], ["OK", "1"]);
 }

@@ -25,8 +25,8 @@ const RESTART_NS: u64 = 60_000_000_000;
 /// How long a grantor's report counts, and the pause after a failed proposal.
 const REPORT_NS: u64 = 500_000_000;
 /// How long a node that shuts down waits for transactions to release their locks, and how often it checks. One that
-/// waits in a lock queue gives up after a second.
-const DRAIN_LOCKS_NS: u64 = 1_500_000_000;
+/// holds locks here may wait for a second in the lock queue of each further partition.
+const DRAIN_LOCKS_NS: u64 = 5_000_000_000;
 const LOCK_POLL: Duration = Duration::from_millis(1);
 const GRANTORS_MIN: usize = 2;
 /// The end of a lease needs reports from a majority of its grantors. So up to this many, all other nodes are.

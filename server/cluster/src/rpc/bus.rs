@@ -115,7 +115,7 @@ impl Messages {
         for (other, peer) in clients.other_nodes.list() {
             if !wanted.remove(&other) {
                 bus_receiver::link_changed(clients, &peer, false);
-                clients.other_nodes.remove(other);
+                gaps::remove_peer(node, other, &peer);
             }
         }
         for other in &wanted {

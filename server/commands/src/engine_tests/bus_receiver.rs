@@ -3,7 +3,7 @@
 use crate::stub_node::StubNode;
 use futures::FutureExt;
 use larder_base::ids::NodeNo;
-use larder_engine::bus::message::{Message, Topic};
+use larder_engine::bus::message::{Message, Position, Topic};
 use larder_engine::bus::peers::BusPeer;
 use larder_engine::bus::send_queue::{Backpressure, Request};
 use larder_engine::client::PortKind;
@@ -11,7 +11,7 @@ use larder_engine::flow::Flow;
 use larder_engine::node::session::Session;
 use larder_engine::node::{ConnectionContext, NodePort};
 use larder_engine::services::bus_receiver::*;
-use larder_engine::services::delivery;
+use larder_engine::services::{delivery, gaps};
 use larder_protocol::ReplyBuffer;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -117,6 +117,18 @@ fn a_gap_closes_the_subscribers_of_its_channels_and_no_others() {
     [now_ns, now_ns + 60_000_000_000].into_iter().for_each(|now_ns| queue.expire(now_ns));
     pair.carry();
     assert_eq!(sessions.each_ref().map(|session| session.client.is_killed()), [true, true, false, false, false]);
+}
+
+#[test]
+fn the_removal_of_a_node_that_holds_messages_closes_the_subscribers() {
+    for is_held in [false, true] {
+        let pair = Pair::new();
+        let mut subscriber = pair.nodes[1].connect(PortKind::Client);
+        pair.run(&mut subscriber, "SUBSCRIBE news");
+        pair.peers[1].inbound.lock().announce(Position { stream: 0, batch: if is_held { 99 } else { 1 } });
+        gaps::remove_peer(&*pair.nodes[1], other(1), &pair.peers[1]);
+        assert_eq!(subscriber.client.is_killed(), is_held);
+    }
 }
 
 #[test]

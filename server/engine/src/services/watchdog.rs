@@ -16,7 +16,7 @@
 use super::delivery;
 use crate::bus::peers::BusPeer;
 use crate::bus::request::PeerRequest;
-use crate::node::NodePort;
+use crate::node::{FeedCoverage, NodePort};
 use crate::tracking::boot_ms;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::NodeNo;
@@ -130,6 +130,24 @@ impl SecondFlush {
     }
 }
 
+/// Looks at the change feeds at most twice in a period, since that takes the lock of each partition.
+#[derive(Default)]
+struct FeedWatch {
+    due: Duration,
+    uncovered: usize,
+}
+
+impl FeedWatch {
+    fn hide_values(&mut self, now: Duration, coverage: impl FnOnce() -> FeedCoverage) -> bool {
+        if now < self.due {
+            return false;
+        }
+        let FeedCoverage { lags, uncovered } = coverage();
+        self.due = now + PERIOD / 2;
+        lags | (uncovered > std::mem::replace(&mut self.uncovered, uncovered))
+    }
+}
+
 /// Runs the watchdog until the node shuts down.
 pub async fn run(node: Weak<dyn NodePort>) {
     while let Some(tracking) = node.upgrade().map(|node| Arc::clone(&node.clients().tracking)) {
@@ -146,7 +164,7 @@ pub async fn run(node: Weak<dyn NodePort>) {
 async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
     let mut last: Option<(Option<RoundState>, Duration)> = None;
     let mut second_flush = SecondFlush::default();
-    let mut uncovered = 0;
+    let mut feeds = FeedWatch::default();
     while let Some(here) = node.upgrade().filter(|node| node.clients().tracking.any()) {
         let (env, clients) = (here.env(), here.clients());
         let held = clients.subscriptions.held.count();
@@ -165,16 +183,16 @@ async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
         let is_missing = |node| !has_responded(node) && is_member(node);
         let lacks_peer = topology.nodes.iter().any(|node| node.no != topology.me && is_missing(node.no));
         let is_broken = second_flush.is_due(now, has_gap != Some(false), lacks_peer) || has_gap == Some(true);
-        let feeds = here.feed_coverage();
-        let is_broken = is_broken | feeds.lags | (feeds.uncovered > std::mem::replace(&mut uncovered, feeds.uncovered));
+        let is_broken = is_broken | feeds.hide_values(now, || here.feed_coverage());
         if is_broken && !planted(Bug::MissedChangesAreIgnored) {
             clients.tracking.forget_all(clients);
         }
         clients.tracking.trim(clients, here.settings().live().tracked_keys_max());
         clients.tracking.warn_targets(|node| is_broken || is_missing(node));
         delivery::release(&*here, held);
-        // Without a complete round, caches are flushed after each one, and that must not happen without a pause.
-        let (is_complete, tracking) = (round.is_some(), Arc::clone(&clients.tracking));
+        // Held messages end the pause, unless the next round might flush the caches again.
+        let is_complete = round.is_some() && !is_broken;
+        let tracking = Arc::clone(&clients.tracking);
         last = Some((round, now));
         drop(here);
         let woken = async { if is_complete { tracking.wake.notified().await } else { std::future::pending().await } };

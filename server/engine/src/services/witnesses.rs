@@ -11,6 +11,7 @@
 
 use super::gaps;
 use crate::CommandError;
+use crate::bus::channels::Channels;
 use crate::bus::message::{BusMessage, Held, Position};
 use crate::bus::peers::{BusPeer, PendingAcks};
 use crate::node::NodePort;
@@ -38,13 +39,6 @@ pub(super) fn is_quorum(topology: &Topology, counts: impl Fn(NodeNo) -> bool) ->
     twice > counted.len() || twice == counted.len() && counted.first() != Some(&false)
 }
 
-/// Whether this node may acknowledge a message that the peers which `have_heard` know of. The last node that runs needs
-/// no witness.
-fn suffice(node: &dyn NodePort, have_heard: impl Fn(NodeNo) -> bool) -> bool {
-    is_quorum(&node.topology(), have_heard)
-        || node.clients().other_nodes.list().iter().all(|(_, peer)| peer.inbound.lock().has_stopped)
-}
-
 /// Refuses a message at a node that has been cut off for long.
 ///
 /// # Errors
@@ -52,7 +46,11 @@ fn suffice(node: &dyn NodePort, have_heard: impl Fn(NodeNo) -> bool) -> bool {
 pub fn admit(node: &dyn NodePort) -> Result<(), CommandError> {
     let clients = node.clients();
     let responds = |other| clients.other_nodes.get(other).is_some_and(|peer| !peer.send_queue.is_unresponsive());
-    if clients.gaps.is_cut_off.load(Ordering::Relaxed) && !suffice(node, responds) { Err(CUT_OFF) } else { Ok(()) }
+    if clients.gaps.is_cut_off.load(Ordering::Relaxed) && !is_quorum(&node.topology(), responds) {
+        Err(CUT_OFF)
+    } else {
+        Ok(())
+    }
 }
 
 /// Waits until a published message may be acknowledged. Returns the number of receivers at the peers that have it.
@@ -85,7 +83,7 @@ pub(super) async fn report(node: &dyn NodePort, to: NodeNo, peer: &BusPeer, batc
     }
     let held = Held { from: node.topology().me, to, until: Position { stream: peer.send_queue.stream, batch } };
     let heard = node.clients().other_nodes.tell_responsive(BusMessage::Held(held)).await;
-    let is_witnessed = suffice(node, |other| heard.contains(&other));
+    let is_witnessed = is_quorum(&node.topology(), |other| heard.contains(&other));
     if is_witnessed {
         peer.witnessed.fetch_max(batch, Ordering::AcqRel);
     }
@@ -99,6 +97,8 @@ pub(super) fn pass_on(node: &dyn NodePort, held: Held) {
         others.notify(held.to, BusMessage::Held(held));
     } else if let Some(peer) = others.get(held.from) {
         peer.inbound.lock().announce(held.until);
+    } else {
+        gaps::close_subscribers(node, &Channels::all(), 0, "a removed node has held messages");
     }
 }
 

@@ -127,11 +127,16 @@ impl Tracking {
         self.wake.notify_one();
     }
 
-    /// Disables tracking for a client. Its entries in the key table are removed lazily.
-    pub fn unset(&self, client: &Client) {
+    /// Disables tracking for a client. Its entries in the key table are removed lazily. If it has redirected its
+    /// invalidations, their target flushes its cache: none follow for what this client has read.
+    pub fn unset(&self, clients: &Connections, client: &Client) {
         if self.any() {
             let mut table = self.table.lock();
-            table.clients.remove(&client.id);
+            if let Some(TrackingClient { options: Options { redirect: Some(target), .. }, .. }) =
+                table.clients.remove(&client.id)
+            {
+                redirect_to(clients, target, Invalidation::Everything);
+            }
             table.with_prefixes.retain(|id| *id != client.id);
             if table.clients.is_empty() {
                 table.forget_readers();
@@ -140,17 +145,11 @@ impl Tracking {
         }
     }
 
-    /// Forgets a client that has disconnected. If it has redirected its invalidations, their target flushes its cache:
-    /// none follow for what this client has read.
+    /// Forgets a client that has disconnected.
     pub fn forget_client(&self, clients: &Connections, client: &Client) {
         if self.any() {
-            let mut table = self.table.lock();
-            table.targets.remove(&client.id);
-            if let Some(reader) = table.clients.get_mut(&client.id).filter(|it| it.options.redirect.is_some()) {
-                reader.notify(clients, Invalidation::Everything);
-            }
-            drop(table);
-            self.unset(client);
+            self.table.lock().targets.remove(&client.id);
+            self.unset(clients, client);
         }
     }
 
@@ -275,17 +274,7 @@ impl Table {
 impl TrackingClient {
     fn notify(&mut self, clients: &Connections, what: Invalidation<'_>) {
         let Some(number) = self.options.redirect else { return push(&self.client, what, false) };
-        let is_connected = match clients.node_of(number) {
-            Some(node) => {
-                let notify = |key| clients.other_nodes.notify(node, BusMessage::Invalidate { client: number, key });
-                match what {
-                    Invalidation::Keys(keys) => keys.iter().all(|key| notify(Some(*key))),
-                    Invalidation::Everything => notify(None),
-                }
-            }
-            None => push_redirected(clients, number, what),
-        };
-        if !is_connected {
+        if !redirect_to(clients, number, what) {
             self.break_redirect(number);
         }
     }
@@ -300,6 +289,16 @@ impl TrackingClient {
             out.integer(number as i64);
             self.client.open_inbox().push_line(&out.take());
         }
+    }
+}
+
+/// Sends an invalidation to the target of a redirection, at any node. False if it is known to have gone.
+fn redirect_to(clients: &Connections, number: u64, what: Invalidation<'_>) -> bool {
+    let Some(node) = clients.node_of(number) else { return push_redirected(clients, number, what) };
+    let notify = |key| clients.other_nodes.notify(node, BusMessage::Invalidate { client: number, key });
+    match what {
+        Invalidation::Keys(keys) => keys.iter().all(|key| notify(Some(*key))),
+        Invalidation::Everything => notify(None),
     }
 }
 

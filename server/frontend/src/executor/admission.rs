@@ -87,7 +87,7 @@ impl ClientExecutor {
         if admitted.is_ok() && self.follows_failed_write(entry, args) {
             admitted = Err(Rejection::BehindFailedWrite);
         }
-        if admitted.is_ok() && self.runner.cached.stores_events && self.stores_events_elsewhere(entry, args) {
+        if admitted.is_ok() && self.runner.cached.stores_events && self.stores_events_elsewhere(entry) {
             if !self.retry.lacks_event_stream {
                 return Some(Next::Retry(Prerequisite::EventStream));
             }
@@ -152,8 +152,8 @@ impl ClientExecutor {
 
     /// Whether a command may cause notifications whose stream is in another partition.
     #[cold]
-    fn stores_events_elsewhere(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
-        !self.runner.cached.map.is_single && self.writes(entry, args)
+    fn stores_events_elsewhere(&self, entry: &CommandEntry) -> bool {
+        !self.runner.cached.map.is_single && (entry.is_write() || entry.has(Flags::WRITE))
     }
 
     /// Counts and answers a command that was not admitted.

@@ -110,8 +110,19 @@ impl Node {
             .or_else(|| replicaof::abandoned_ttls(self))
             .or_else(|| self.migration_trouble())
             .or_else(|| self.loss_trouble())
+            .or_else(|| self.event_stream_trouble())
             .or_else(|| self.feed_trouble())
             .or_else(|| self.memory_trouble())
+    }
+
+    fn event_stream_trouble(&self) -> Option<String> {
+        let is_stuck = self.settings.live().stores_notifications()
+            && self.dispatcher().is_some_and(|dispatcher| !dispatcher.placement.prefers_merge());
+        is_stuck.then(|| {
+            "notify-keyspace-stream stores no events in sharded mode, so writes are refused from feature level 6 on: \
+             run `larder keys together`, or unset it"
+                .to_owned()
+        })
     }
 
     /// Updates the status that this node reports to its peers.

@@ -8,9 +8,11 @@ mod rules;
 use super::witnesses;
 use crate::bus::channels::Channels;
 use crate::bus::message::{BusMessage, Topic};
+use crate::bus::peers::BusPeer;
 use crate::node::NodePort;
 use crate::tracking::{self, boot_ms};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_telemetry::WarningLimiter;
 use rules::{Contact, GRACE_ROUNDS, Observation, Rules};
@@ -51,6 +53,14 @@ pub fn report_unsent_commits(node: &dyn NodePort) {
     if are_reported(node) {
         node.clients().gaps.note_unsent_commits();
         drop(node.clients().other_nodes.notify_all(BusMessage::UnsentCommits));
+    }
+}
+
+/// Forgets a node that is gone, and with it the messages that it still holds for this one.
+pub fn remove_peer(node: &dyn NodePort, no: NodeNo, peer: &BusPeer) {
+    node.clients().other_nodes.remove(no);
+    if peer.inbound.lock().gives_up(1) {
+        close_subscribers(node, &Channels::all(), 0, "a removed node has held messages");
     }
 }
 

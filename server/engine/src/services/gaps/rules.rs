@@ -22,10 +22,16 @@ const APPLY_ROUNDS: u32 = 2;
 pub enum Contact {
     Heard,
     Silent,
-    /// It has said goodbye.
+    /// It has said goodbye. It may run again, out of this node's reach.
     Stopped,
     /// It has come back since the last round as a new process, without a goodbye.
     Crashed,
+}
+
+impl Contact {
+    fn is_away(self) -> bool {
+        matches!(self, Self::Silent | Self::Stopped)
+    }
 }
 
 /// What a node sees in one round.
@@ -55,7 +61,7 @@ impl Observation<'_> {
     }
 
     fn is_led(&self, owners: &Owners) -> bool {
-        owners.leader.is_some_and(|leader| matches!(self.contact(leader), Contact::Heard | Contact::Crashed))
+        owners.leader.is_some_and(|leader| !self.contact(leader).is_away())
     }
 
     /// Whether a node and the silent ones are most of a partition's replicas.
@@ -84,6 +90,8 @@ pub struct Verdict {
 #[derive(Debug, Default)]
 struct Peer {
     silent_rounds: u32,
+    /// Rounds for which it has been silent or stopped.
+    away_rounds: u32,
     /// Rounds since its crash was noticed, for two grace periods.
     crashed_rounds: Option<u32>,
     /// Whether it may have led when it was last heard, or since. Cleared once that is acted on.
@@ -114,6 +122,8 @@ pub struct Rules {
     period_rounds: u32,
     /// Rounds since a leader has reported unsent commits, until that is acted on.
     unsent_rounds: Option<u32>,
+    /// Whether another report has come meanwhile.
+    has_later_report: bool,
 }
 
 /// Counts a round if a condition holds, and starts over if not. Returns the count.
@@ -127,12 +137,16 @@ impl Rules {
         let is_stable = std::mem::replace(&mut self.leaders, seen.leaders) == seen.leaders;
         count(&mut self.stable_rounds, is_stable);
         self.observe_peers(seen);
-        self.unsent_rounds = if seen.has_unsent_commits { Some(0) } else { self.unsent_rounds.map(|it| it + 1) };
+        self.has_later_report |= seen.has_unsent_commits;
+        self.unsent_rounds = match self.unsent_rounds {
+            Some(rounds) => Some(rounds + 1),
+            None => std::mem::take(&mut self.has_later_report).then_some(0),
+        };
 
         let mut closes_all = self.judge_quorum(seen);
 
-        let has_silent_replica = |owners: &Owners| owners.replicas.iter().any(|no| seen.is_silent(*no));
-        let is_unled = seen.partitions().any(|owners| !seen.is_led(owners) && has_silent_replica(owners));
+        let lacks_replica = |owners: &Owners| owners.replicas.iter().any(|no| seen.contact(*no).is_away());
+        let is_unled = seen.partitions().any(|owners| !seen.is_led(owners) && lacks_replica(owners));
         let closes_key_events = count(&mut self.unled_rounds, is_unled).is_multiple_of(GRACE_ROUNDS) && is_unled;
 
         let mut own = seen.partitions().filter(|owners| owners.replicas.contains(&seen.topology.me));
@@ -149,7 +163,7 @@ impl Rules {
         }
 
         let is_suspect = |peer: &Peer| peer.may_have_led && (peer.silent_rounds > 0 || peer.crashed_rounds.is_some());
-        let is_calm = self.unsent_rounds.is_none() && !self.peers.values().any(is_suspect);
+        let is_calm = self.unsent_rounds.is_none() && !self.has_later_report && !self.peers.values().any(is_suspect);
         let begins_period = count(&mut self.period_rounds, is_calm).is_multiple_of(GRACE_ROUNDS) && is_calm;
         Verdict { is_cut_off: self.cut_off_rounds > 0, closes_all, closes_key_events, has_lost_commits, begins_period }
     }
@@ -161,7 +175,7 @@ impl Rules {
             seen.contacts.iter().any(|(node, _)| is_lost(*node))
                 && !is_quorum(seen.topology, |node| !is_lost(node) && seen.contact(node) != Contact::Stopped)
         };
-        let is_cut_off = lacks_quorum(&|peer| peer.silent_rounds >= GRACE_ROUNDS);
+        let is_cut_off = lacks_quorum(&|peer| peer.away_rounds >= GRACE_ROUNDS);
         let has_new_loss = self.peers.values().any(|peer| peer.lost_rounds() == Some(0));
         let has_lost_quorum = has_new_loss && lacks_quorum(&|peer| peer.lost_rounds().is_some());
         count(&mut self.cut_off_rounds, is_cut_off) % GRACE_ROUNDS == 1 || has_lost_quorum
@@ -178,6 +192,7 @@ impl Rules {
             let (contact, was_lost) = (seen.contact(*node), peer.lost_rounds().is_some());
             let was_silent = peer.silent_rounds >= GRACE_ROUNDS;
             count(&mut peer.silent_rounds, contact == Contact::Silent);
+            count(&mut peer.away_rounds, contact.is_away());
             let is_open = peer.may_have_led || peer.was_in_majority;
             let later = peer.crashed_rounds.map(|rounds| rounds + 1).filter(|it| *it < 2 * GRACE_ROUNDS || is_open);
             peer.crashed_rounds = if contact == Contact::Crashed { Some(0) } else { later };
@@ -233,7 +248,7 @@ mod tests {
     fn short_silences_clean_stops_and_lost_followers_close_nobody() {
         assert_eq!(closed(ALL, &[(GRACE_ROUNDS - 1, 1, [Silent; 2]), (50, 2, [Heard; 2])]), "");
         assert_eq!(closed(ALL, &[(1, 1, [Heard; 2]), (50, 2, [Stopped, Heard]), (50, 1, [Heard; 2])]), "");
-        assert_eq!(closed(&[1], &[(50, 1, [Stopped, Heard]), (50, 1, [Heard; 2])]), "");
+        assert_eq!(closed(&[1], &[(GRACE_ROUNDS - 1, 1, [Stopped, Heard]), (50, 1, [Heard; 2])]), "");
         assert_eq!(closed(ALL, &[(50, 2, [Silent, Heard]), (1, 2, [Crashed, Heard]), (50, 1, [Heard; 2])]), "");
     }
 
@@ -249,6 +264,7 @@ mod tests {
     fn subscribers_are_closed_again_while_messages_may_go_missing() {
         assert_eq!(closed(ALL, &[(3 * GRACE_ROUNDS, 1, [Silent, Heard])]), "kkk");
         assert_eq!(closed(&[0], &[(3 * GRACE_ROUNDS, 0, [Silent; 2])]), "aaa");
+        assert_eq!(closed(&[0], &[(3 * GRACE_ROUNDS, 0, [Stopped; 2])]), "aaa", "they may run again");
     }
 
     #[test]
