@@ -53,6 +53,20 @@ fn the_crash_of_a_publishers_node_closes_no_subscriber() {
 }
 
 #[test]
+fn a_join_closes_no_subscriber() {
+    let mut cluster = Cluster::start(3, &[]);
+    let early = subscribe(&cluster, 0);
+    let new = cluster.add();
+    cluster.wait_ready();
+    let mut subscribers = [early, subscribe(&cluster, new)];
+    cluster.wait_balanced();
+    for node in 0..=new {
+        publish(&mut cluster[node].connect().unwrap(), "hello");
+        subscribers.iter_mut().for_each(|subscriber| assert_eq!(next(subscriber), "hello"));
+    }
+}
+
+#[test]
 fn a_node_without_a_majority_refuses_messages_and_closes_its_subscribers() {
     let cluster = Cluster::start(3, &[]);
     let (mut subscriber, mut publisher) =

@@ -11,7 +11,7 @@ use larder_base::planted::{Bug, planted};
 use larder_engine::bus::message::BusMessage;
 use larder_engine::bus::peers::{BusPeer, TABLE_LEASE_WAIT};
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::bus::send_queue::{Backpressure, Request};
+use larder_engine::bus::send_queue::{Backpressure, Request, SendQueue};
 use larder_engine::node::NodePort;
 use larder_engine::services::{bus_receiver, exchange, gaps, watchdog};
 use larder_peer::CallError;
@@ -79,7 +79,7 @@ impl Messages {
         let (sender, mut added) = mpsc::unbounded_channel();
         let mut new_peers = self.new_peers.lock();
         let _ = self.node.set(Arc::downgrade(node));
-        self.update_peers(&**node, &sender);
+        self.update_peers(&**node, &sender, None);
         // A node of the previous release does not repeat the batches that it has sent so far.
         node.clients().other_nodes.list().iter().for_each(|(_, peer)| bus_receiver::ask_for_table(peer));
         *new_peers = Some(sender);
@@ -94,7 +94,9 @@ impl Messages {
                     }
                     () = &mut round => {
                         let Some(node) = this.node() else { return };
-                        this.new_peers.lock().iter().for_each(|new_peers| _ = this.update_peers(&*node, new_peers));
+                        if let Some(new_peers) = &*this.new_peers.lock() {
+                            this.update_peers(&*node, new_peers, Some((this.env.boot_ns)()));
+                        }
                         detector.round(&node);
                         round = (this.env.sleep)((this.env.until_timer_tick)(gaps::ROUND));
                     }
@@ -107,8 +109,14 @@ impl Messages {
         self.node.get()?.upgrade()
     }
 
-    /// Keeps a send queue for each other node that is a member or linked. Returns the nodes that were added.
-    fn update_peers(&self, node: &dyn NodePort, new_peers: &mpsc::UnboundedSender<NewPeer>) -> BTreeSet<NodeNo> {
+    /// Keeps a send queue for each other node that is a member or linked. Returns the nodes that were added. These
+    /// have missed the messages of this node, if it has `served_until_ns`.
+    fn update_peers(
+        &self,
+        node: &dyn NodePort,
+        new_peers: &mpsc::UnboundedSender<NewPeer>,
+        served_until_ns: Option<u64>,
+    ) -> BTreeSet<NodeNo> {
         let (topology, clients) = (node.topology(), node.clients());
         let members = topology.nodes.iter().filter(|other| other.no != topology.me && !other.state.is_gone());
         let mut wanted: BTreeSet<NodeNo> = members.map(|other| other.no).chain(self.links.connected()).collect();
@@ -119,7 +127,7 @@ impl Messages {
             }
         }
         for other in &wanted {
-            let peer = clients.other_nodes.add(*other, (self.env.random)());
+            let peer = clients.other_nodes.add(*other, SendQueue::new((self.env.random)(), served_until_ns));
             bus_receiver::link_changed(clients, &peer, self.links.is_connected(*other));
             let _ = new_peers.send((*other, peer));
         }
@@ -131,7 +139,7 @@ impl Messages {
         self.link_changes.fetch_add(1, Ordering::Relaxed);
         let new_peers = self.new_peers.lock();
         let (Some(new_peers), Some(node)) = (&*new_peers, self.node()) else { return };
-        if !self.update_peers(&*node, new_peers).contains(&other)
+        if !self.update_peers(&*node, new_peers, Some((self.env.boot_ns)())).contains(&other)
             && let Some(peer) = node.clients().other_nodes.get(other)
         {
             bus_receiver::link_changed(node.clients(), &peer, self.links.is_connected(other));

@@ -5,7 +5,7 @@ use futures::FutureExt;
 use larder_base::ids::NodeNo;
 use larder_engine::bus::message::{Message, Position, Topic};
 use larder_engine::bus::peers::BusPeer;
-use larder_engine::bus::send_queue::{Backpressure, Request};
+use larder_engine::bus::send_queue::{Backpressure, Request, SendQueue};
 use larder_engine::client::PortKind;
 use larder_engine::flow::Flow;
 use larder_engine::node::session::Session;
@@ -29,7 +29,7 @@ fn other(at: usize) -> NodeNo {
 
 /// Gives a node a new peer with a link.
 pub(super) fn link(node: &StubNode, other: NodeNo) -> Arc<BusPeer> {
-    let peer = node.clients().other_nodes.add(other, 0);
+    let peer = node.clients().other_nodes.add(other, SendQueue::new(0, None));
     link_changed(node.clients(), &peer, true);
     peer
 }

@@ -153,9 +153,9 @@ impl BusPeers {
         self.all.read().iter().map(|(node, peer)| (*node, Arc::clone(peer))).collect()
     }
 
-    /// Creates the state for a new peer. `stream` is a random number. The caller transmits the send queue.
-    pub fn add(&self, node: NodeNo, stream: u64) -> Arc<BusPeer> {
-        let peer = Arc::new(BusPeer { send_queue: SendQueue::new(stream), ..BusPeer::default() });
+    /// Creates the state for a new peer. The caller transmits the send queue.
+    pub fn add(&self, node: NodeNo, send_queue: SendQueue) -> Arc<BusPeer> {
+        let peer = Arc::new(BusPeer { send_queue, ..BusPeer::default() });
         self.all.write().insert(node, Arc::clone(&peer));
         self.any.store(true, Ordering::Release);
         peer

@@ -231,8 +231,12 @@ pub struct SendQueue {
 }
 
 impl SendQueue {
-    pub fn new(stream: u64) -> Self {
-        Self { stream, ..Self::default() }
+    /// If this node has served clients without knowing of the peer until some time, the queue begins with a gap.
+    pub fn new(stream: u64, unknown_until_ns: Option<u64>) -> Self {
+        let gap = |ns| Gap { number: 1, until_ns: Some(ns), channels: Channels::all(), ..Gap::default() };
+        let gap = unknown_until_ns.map(gap);
+        let state = State { created: u64::from(gap.is_some()), gap, ..State::default() };
+        Self { stream, state: Mutex::new(state), ..Self::default() }
     }
 
     /// Enqueues a bus message. `None` if the queue is closed, or too full for a lossy sender.
