@@ -147,7 +147,7 @@ class Machine:
 
     def port(self) -> int:
         if not self.ports:
-            raise SystemExit("--ports has too few ports; a node needs four")
+            raise SystemExit("--ports has too few ports; a node needs five")
         return self.ports.pop(0)
 
     def start(self, *command: object) -> Process:

@@ -199,7 +199,8 @@ fn the_stream_is_refused_where_it_would_miss_events() {
     const SET: &str = "CONFIG SET notify-keyspace-events A notify-keyspace-stream events";
     let small = Cluster::start(3, &[]);
     assert_eq!(small[0].say(SET), "OK");
-    assert!(small[1].say("LARDER KEYS SPREAD").contains("notify-keyspace-stream needs single-partition mode"));
+    let refusal = small[1].say("LARDER KEYS SPREAD");
+    assert!(refusal.contains("notify-keyspace-stream needs single-partition mode"), "{refusal}");
     assert_eq!([small[2].say("SET a 1"), small[2].say("XLEN events")], ["OK", "1"]);
     drop(small);
 

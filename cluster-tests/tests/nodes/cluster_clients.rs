@@ -88,13 +88,16 @@ fn a_node_that_joins_is_never_a_replica_and_a_flush_by_the_old_map_misses_no_key
 
 fn assert_refuses_flushes(replica: SocketAddr) {
     let mut client = connect(replica);
-    for (greeting, to_script) in [("PING", "read-only"), ("READONLY", "MOVED")] {
+    for greeting in ["PING", "READONLY"] {
         client.say(greeting);
         for flush in ["FLUSHALL", "FLUSHDB ASYNC", "SWAPDB 0 1"] {
             assert_eq!(client.say(flush), "READONLY You can't write against a read only replica.");
         }
         let replies = ["MULTI", "FLUSHALL", "EXEC", "EVAL redis.call('flushdb') 0"].map(|line| client.say(line));
-        assert!(replies[2].starts_with("EXECABORT") && replies[3].contains(to_script), "{replies:?}");
+        // The script is refused either way. Whether it is redirected depends on where slot 0 is.
+        let is_redirected = greeting == "READONLY" && replies[3].starts_with("MOVED");
+        let is_refused = is_redirected || replies[3].contains("read-only");
+        assert!(replies[2].starts_with("EXECABORT") && is_refused, "{replies:?}");
         assert_eq!(client.call("EVAL return(1) 0").integer(), 1);
     }
 }

@@ -244,7 +244,7 @@ fn a_node_that_hangs_costs_no_keys() {
 fn quick_writes_in_a_row_evict_on_a_full_node() {
     const ROUNDS: u64 = 300;
     let limit = LIMIT_BYTES.to_string();
-    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", &limit]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"]);
     let write = |number: u64| {
         let mut client = cluster[0].connect().unwrap();
         let value = vec![b'x'; VALUE_BYTES];

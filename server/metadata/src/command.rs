@@ -304,6 +304,8 @@ pub enum Refused {
     Catalog { reason: CatalogError, revision: u64 },
     #[error("keys stay spread until an operator says otherwise")]
     KeysStaySpread,
+    #[error("notify-keyspace-stream needs single-partition mode; unset it first")]
+    EventStream,
     #[error("keys are still migrating")]
     Migrating,
     #[error("keys do not migrate while on-partition-loss is miss")]

@@ -166,6 +166,11 @@ impl MetadataState {
             }
             // A stale report of an earlier epoch.
             KeyOrder::EpochReached(_) => {}
+            KeyOrder::StaySpread(true)
+                if self.level >= FeatureLevel::COMPLETE_EVENT_STREAM && self.is_set("notify-keyspace-stream") =>
+            {
+                return Err(Refused::EventStream);
+            }
             KeyOrder::StaySpread(stay_spread) => {
                 self.keys.stay_spread = stay_spread;
                 self.keys.colocating &= !stay_spread;

@@ -13,7 +13,7 @@ fn no_job_and_no_write_is_lost_on_the_way_to_larder_and_back() {
     // The script starts its own nodes.
     let _permits = Permit::acquire(3);
     let (mut failed, mut missing) = (String::new(), String::new());
-    let ports: Vec<_> = free_ports(15).iter().map(u16::to_string).collect();
+    let ports: Vec<_> = free_ports(20).iter().map(u16::to_string).collect();
     let larder = larder_binary().to_string_lossy();
     let args = ["--larder", &larder, "--ports", &ports.join(","), "--nodes", "2", "--jobs", "10"];
     let script = "../../benches/examples/migration.py";

@@ -8,7 +8,7 @@ use larder_base::map_epoch::{KeyOrder, KeyPlan};
 use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_config::setting;
 use larder_engine::node::MergeError;
-use larder_metadata::MetadataState;
+use larder_metadata::{MetadataState, Refused};
 use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{MergeOutcome, Partition};
 use std::sync::atomic::Ordering;
@@ -194,8 +194,7 @@ impl KeyPlacement {
             return Progress::Done;
         }
         if !merged && !plan.under_way && self.router.node.settings().live().stores_notifications() {
-            let reason = "notify-keyspace-stream needs single-partition mode; unset it first".to_owned();
-            return Progress::Failed(MergeError { refused: true, reason });
+            return Progress::Failed(MergeError { refused: true, reason: Refused::EventStream.to_string() });
         }
         if merged && !plan.under_way && !self.has_initial_layout() {
             return Progress::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
