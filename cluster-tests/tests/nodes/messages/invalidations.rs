@@ -44,12 +44,12 @@ fn no_message_overtakes_the_invalidation_of_an_earlier_write() {
 }
 
 #[test]
-fn the_target_of_a_redirection_is_flushed_when_the_reader_stops_tracking() {
+fn the_target_of_a_redirection_is_flushed_when_the_reader_disconnects() {
     let cluster = Cluster::start(3, &[]);
-    for (at, end) in [(0, "QUIT"), (1, "QUIT"), (0, "RESET"), (1, "CLIENT TRACKING OFF")] {
+    for at in [0, 1] {
         let [mut reader, mut target] = redirected(&cluster, at, 0);
         cache(&mut reader, &mut target, "key");
-        reader.call(end);
+        drop(reader);
         assert!(matches!(target.read().unwrap().elements()[2], Value::Bulk(None) | Value::Array(None)));
     }
 }

@@ -33,7 +33,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.reset = true;
     context.node.clients().unsubscribe_all(&session.client);
     context.node.clients().stop_monitor(&session.client);
-    context.node.clients().tracking.unset(context.node.clients(), &session.client);
+    context.node.clients().tracking.unset(&session.client);
     (session.tracked, session.caching) = (None, None);
     session.subscribed = false;
     // Queued messages precede the reply.

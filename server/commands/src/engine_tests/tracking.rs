@@ -37,8 +37,8 @@ fn readers_are_invalidated_once_and_prefixes_always() {
     assert_eq!(tracking.stats(), [2, 1, 1, 2]);
     tracking.forget_all(clients);
     assert_eq!((received(&reader), received(&other), tracking.bytes()), ("!_|".into(), "!_|".into(), 0));
-    tracking.unset(clients, &reader.client);
-    tracking.unset(clients, &other.client);
+    tracking.unset(&reader.client);
+    tracking.unset(&other.client);
     assert!(!tracking.any());
 }
 

@@ -127,16 +127,11 @@ impl Tracking {
         self.wake.notify_one();
     }
 
-    /// Disables tracking for a client. Its entries in the key table are removed lazily. If it has redirected its
-    /// invalidations, their target flushes its cache: none follow for what this client has read.
-    pub fn unset(&self, clients: &Connections, client: &Client) {
+    /// Disables tracking for a client. Its entries in the key table are removed lazily.
+    pub fn unset(&self, client: &Client) {
         if self.any() {
             let mut table = self.table.lock();
-            if let Some(TrackingClient { options: Options { redirect: Some(target), .. }, .. }) =
-                table.clients.remove(&client.id)
-            {
-                redirect_to(clients, target, Invalidation::Everything);
-            }
+            table.clients.remove(&client.id);
             table.with_prefixes.retain(|id| *id != client.id);
             if table.clients.is_empty() {
                 table.forget_readers();
@@ -145,11 +140,15 @@ impl Tracking {
         }
     }
 
-    /// Forgets a client that has disconnected.
+    /// Forgets a client that has disconnected. If it has redirected its invalidations, their target flushes its cache:
+    /// none follow for what this client has read.
     pub fn forget_client(&self, clients: &Connections, client: &Client) {
         if self.any() {
             self.table.lock().targets.remove(&client.id);
-            self.unset(clients, client);
+            if let Some((Options { redirect: Some(target), .. }, _)) = self.options(client) {
+                redirect_to(clients, target, Invalidation::Everything);
+            }
+            self.unset(client);
         }
     }
 

@@ -148,7 +148,7 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     let client = Arc::clone(&context.session.client);
     let tracking = &context.node.clients().tracking;
     if is(&args[2], "OFF") {
-        tracking.unset(context.node.clients(), &client);
+        tracking.unset(&client);
         (context.session.tracked, context.session.caching) = (None, None);
         reply.ok();
         return Ok(Flow::Done);
