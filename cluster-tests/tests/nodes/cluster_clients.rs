@@ -94,7 +94,7 @@ fn assert_refuses_flushes(replica: SocketAddr) {
             assert_eq!(client.say(flush), "READONLY You can't write against a read only replica.");
         }
         let replies = ["MULTI", "FLUSHALL", "EXEC", "EVAL redis.call('flushdb') 0"].map(|line| client.say(line));
-        // The script is refused either way. Whether it is redirected depends on where slot 0 is.
+        // The replica refuses the script, with or without a redirection.
         let is_redirected = greeting == "READONLY" && replies[3].starts_with("MOVED");
         let is_refused = is_redirected || replies[3].contains("read-only");
         assert!(replies[2].starts_with("EXECABORT") && is_refused, "{replies:?}");

@@ -220,7 +220,8 @@ mod tests {
     use Contact::{Crashed, Heard, Silent, Stopped};
 
     /// Runs node 0 of three through phases: so many rounds with this leader of the only partition, and these states of
-    /// the nodes 1 and 2. Returns what it closes: `a` for all, `k` for key events, and `c` for lost commits.
+    /// the nodes 1 and 2. Returns whose connections the node closes: `a` for all subscribers, `k` for those of keyspace
+    /// notifications, and `c` for those of lost commits.
     fn closed(replicas: &[u32], phases: &[(u32, u32, [Contact; 2])]) -> String {
         let (mut rules, mut closed) = (Rules::default(), String::new());
         let settled = (2 * GRACE_ROUNDS, phases[0].1, [Heard; 2]);
