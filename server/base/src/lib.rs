@@ -6,6 +6,7 @@ pub mod byte_reader;
 pub mod clock;
 pub mod cpus;
 pub mod decimal;
+pub mod disk;
 pub mod env;
 pub mod feature_level;
 pub mod hex;

@@ -5,8 +5,7 @@ use super::setting::{Change, Kind, Setting};
 use super::store::SetError;
 use super::table::{SETTINGS, find};
 use super::text_file::{odd_space_hint, read_lines};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use larder_base::disk::replace_file;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use toml_edit::{Array, DocumentMut, Item, Value};
@@ -91,7 +90,7 @@ fn text_of(value: &Value) -> Option<String> {
 /// Brings the file up to date with `values` (by row of the table) and replaces it in one step.
 pub(super) fn write(path: &Path, values: &[Option<String>]) -> Result<(), ConfigFileError> {
     let text = updated(path, &load(path)?, values)?;
-    replace(path, text.as_bytes()).map_err(|error| ConfigFileError::Io(path.into(), error))
+    replace_file(path, text.as_bytes()).map_err(|error| ConfigFileError::Io(path.into(), error))
 }
 
 /// The `text` of the file at `path`, brought up to date.
@@ -137,24 +136,4 @@ fn to_toml(setting: &Setting, value: &str) -> Value {
         Kind::Words | Kind::KeyPatterns => Value::Array(value.split_whitespace().collect::<Array>()),
         _ => value.into(),
     }
-}
-
-/// Replaces a file atomically: writes a temporary file, syncs it, and renames it over the old one.
-///
-/// # Errors
-/// On an I/O error; the old file is then unchanged.
-pub fn replace(path: &Path, contents: &[u8]) -> std::io::Result<()> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let beside = path.with_file_name(format!(".{name}.{}.tmp", std::process::id()));
-    let write = || {
-        // Mode 0600, since the file may contain passwords.
-        let mut file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-        if let Ok(metadata) = std::fs::metadata(path) {
-            file.set_permissions(metadata.permissions())?;
-        }
-        file.write_all(contents)?;
-        file.sync_all()?;
-        std::fs::rename(&beside, path)
-    };
-    write().inspect_err(|_| drop(std::fs::remove_file(&beside)))
 }

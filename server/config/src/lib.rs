@@ -36,7 +36,7 @@ pub use cluster_wide::{Values, default_of};
 pub use command_line::normalized;
 pub use database_limits::DatabaseLimit;
 pub use directives::{Rename, UserLine};
-pub use file::{ConfigFileError, replace as replace_file};
+pub use file::ConfigFileError;
 pub use flags::{INPUT, explicit, serve_flags};
 pub use live::{Live, OomCause, OutputLimit, PipelineOrder};
 pub use networks::Networks;

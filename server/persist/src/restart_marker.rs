@@ -10,7 +10,7 @@
 //! state.
 
 use crate::checkpoint::CheckpointError;
-use crate::replace_file;
+use larder_base::disk::replace_file;
 use larder_base::ids::Incarnation;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -47,8 +47,9 @@ impl Marker {
 
     /// Replaces the file, and syncs it.
     pub fn write(&self, data_dir: &Path) -> Result<(), CheckpointError> {
-        let written =
-            serde_json::to_vec(self).map_err(io::Error::other).and_then(|json| replace_file(data_dir, NAME, &json));
+        let written = serde_json::to_vec(self)
+            .map_err(io::Error::other)
+            .and_then(|json| replace_file(&data_dir.join(NAME), &json));
         written.map_err(|source| CheckpointError::Io { path: data_dir.join(NAME), source })
     }
 

@@ -3,6 +3,7 @@
 use super::file::{AUX, DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
 use super::module::{self, TypeId};
 use super::{Reader, Writer, crc64, valkey};
+use larder_base::disk::{directory_of, rename_durably};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
@@ -23,13 +24,9 @@ pub fn first_aux_field(bytes: &[u8], name: &[u8]) -> Option<Vec<u8>> {
 
 /// The file that a symbolic link names. A rename would replace the link itself.
 fn target_of(path: &Path) -> PathBuf {
-    let followed = |path: &PathBuf| Some(parent_dir(path).join(fs::read_link(path).ok()?));
+    let followed = |path: &PathBuf| Some(directory_of(path).join(fs::read_link(path).ok()?));
     // As many links as Linux follows.
     std::iter::successors(Some(path.to_owned()), followed).take(40).last().unwrap_or_default()
-}
-
-fn parent_dir(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The server that the file is written for.
@@ -85,7 +82,7 @@ impl FileWriter {
         let mut prefix = name.to_owned();
         prefix.push(".");
         let (file, part) =
-            tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(parent_dir(path))?.keep()?;
+            tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(directory_of(path))?.keep()?;
         Self::begin(file, Target::File { path: path.clone(), part }, TargetServer::Redis)
     }
 
@@ -220,9 +217,8 @@ impl FileWriter {
         }
         self.out.write_all(&sum.to_le_bytes())?;
         self.out.flush()?;
-        self.out.get_ref().sync_all()?;
-        fs::rename(part, path)?;
+        rename_durably(part, path)?;
         self.is_complete = true;
-        File::open(parent_dir(path))?.sync_all()
+        Ok(())
     }
 }

@@ -5,9 +5,10 @@
 //! port follows protected mode.
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets};
+use larder_base::disk::replace_file;
 use larder_cluster::disks::unloaded::DEFAULT_DIRECTORY;
 use larder_commands::server::acl::user_lines;
-use larder_config::{SettingName, Settings, replace_file, setting};
+use larder_config::{SettingName, Settings, setting};
 use larder_tools::{Outcome, failed};
 use std::net::TcpListener;
 use std::path::Path;

@@ -1,14 +1,15 @@
 //! The panic hook of a node, and its record of the panics that have ended it (decision 0049).
 
 use larder_base::clock::{self, UnixMs};
+use larder_base::disk::replace_file;
 use larder_base::panics::{self, Applying, LogCommand};
 use larder_keyspace::containment::origin_of;
 use larder_tools::Failure;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::panic::PanicHookInfo;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,11 +60,7 @@ impl History {
     }
 
     fn save(&self) -> io::Result<()> {
-        let temporary = self.path.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(&self.records)?)?;
-        file.sync_all()?;
-        fs::rename(temporary, &self.path)
+        replace_file(&self.path, &serde_json::to_vec_pretty(&self.records)?)
     }
 
     fn commands(&self) -> Vec<LogCommand> {

@@ -10,6 +10,7 @@
 use super::node::Node;
 use clap::ArgMatches;
 use larder_base::clock;
+use larder_base::disk::rename_durably;
 use larder_commands::server::acl::administrators;
 use larder_commands::server::acl::genpass::random;
 use larder_config::setting;
@@ -153,7 +154,7 @@ fn put(path: &Path, text: &[u8]) -> io::Result<File> {
     flock(&file, FlockOperation::NonBlockingLockExclusive)?;
     file.write_all(text)?;
     std::fs::set_permissions(&beside, Permissions::from_mode(0o644))?;
-    std::fs::rename(&beside, path)?;
+    rename_durably(&beside, path)?;
     Ok(file)
 }
 

@@ -4,10 +4,10 @@
 //! random once; its incarnation, incremented and fsynced at each start before anything is served; and its cluster.
 //! Files are replaced atomically: write a temporary file, fsync it, rename it, fsync the data directory.
 
+use larder_base::disk::replace_file;
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use larder_base::random::secure_bytes;
 use larder_metadata::DataDirError;
-use larder_persist::replace_file;
 use larder_persist::wal::release_earlier;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -113,7 +113,7 @@ impl DataDir {
     fn write(&self, identity: &Identity) -> Result<(), DataDirError> {
         let stored = IdentityFile { format: FORMAT, identity: identity.clone() };
         let json = serde_json::to_vec_pretty(&stored).expect("an identity is numbers, which JSON can write");
-        replace_file(&self.path, "identity", &json).map_err(|error| DataDirError::from_io(&self.path, error))
+        replace_file(&self.path.join("identity"), &json).map_err(|error| DataDirError::from_io(&self.path, error))
     }
 }
 

@@ -2,9 +2,9 @@
 //! rest of the data directory. Until its next checkpoint, the node restores the same backup after a crash.
 
 use super::CheckpointFile;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use larder_base::disk::replace_file;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 const NAME: &str = "items.adopted";
 
@@ -21,10 +21,7 @@ impl Adoption {
     /// # Errors
     /// If the disk fails.
     pub fn note(&self, backup: &CheckpointFile, by: [u8; 20]) -> io::Result<()> {
-        let mut file = File::create(&self.0)?;
-        file.write_all(&mark(backup, by))?;
-        file.sync_all()?;
-        self.0.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        replace_file(&self.0, &mark(backup, by))
     }
 
     /// Whether the cluster `by` was restored from `backup`.

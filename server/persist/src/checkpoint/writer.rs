@@ -2,8 +2,8 @@
 
 use super::file::{END, FORMAT, FRAME_BYTES_MAX, FRAME_HEAD_BYTES, Index, MAGIC, checksum};
 use super::{CheckpointError, CheckpointFile, Holding, Metadata, RaftPart, Section};
+use larder_base::disk::{directory_of, free_bytes, rename_durably};
 use larder_keyspace::SnapshotHead;
-use rustix::fs::fstatvfs;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -78,8 +78,7 @@ impl CheckpointWriter {
 
     /// Fails unless the disk has space for `bytes` more.
     pub fn check_space(&self, bytes: u64) -> Result<(), CheckpointError> {
-        let Ok(disk) = fstatvfs(self.out.get_ref()) else { return Ok(()) };
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.space_left + bytes {
+        if free_bytes(directory_of(&self.path)) < self.space_left + bytes {
             return Err(CheckpointError::NoSpace { path: self.path.clone(), left_mib: self.space_left >> 20 });
         }
         Ok(())
@@ -254,12 +253,7 @@ impl CheckpointWriter {
         self.out.write_all(&offset.to_le_bytes())?;
         self.out.write_all(END)?;
         self.out.flush()?;
-        self.out.get_ref().sync_all()?;
-        fs::rename(beside(&self.path), &self.path)?;
-        match self.path.parent() {
-            Some(directory) => File::open(directory)?.sync_all(),
-            None => Ok(()),
-        }
+        rename_durably(&beside(&self.path), &self.path)
     }
 }
 

@@ -9,7 +9,7 @@
 
 use super::segment::segments;
 use super::writer::{Tail, Wal, is_full};
-use rustix::fs::statvfs;
+use larder_base::disk;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::Path;
@@ -75,7 +75,7 @@ impl Wal {
 
     #[cold]
     fn free_bytes(&self) -> u64 {
-        statvfs(&self.directory).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        disk::free_bytes(&self.directory)
     }
 
     #[cold]

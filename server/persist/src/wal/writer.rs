@@ -4,6 +4,7 @@ use super::bounds::{Bound, BoundsFile};
 use super::reserve::release;
 use super::segment::{Record, head, path_of, segments};
 use super::{Segment, WalError, WalSurvey};
+use larder_base::disk::sync_directory;
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};
 use parking_lot::{Condvar, Mutex};
@@ -557,8 +558,7 @@ pub fn remove(files: impl Iterator<Item = Segment>) {
 fn create(directory: &Path, bounds: &BoundsFile, number: u64, mode: SyncMode) -> io::Result<Tail> {
     let path = path_of(directory, number);
     let (file, head) = (File::create(&path)?, head(mode == SyncMode::Always));
-    let begun =
-        file.write_all_at(&head, 0).and_then(|()| file.sync_all()).and_then(|()| File::open(directory)?.sync_all());
+    let begun = file.write_all_at(&head, 0).and_then(|()| file.sync_all()).and_then(|()| sync_directory(directory));
     // A segment without a header would count as damaged.
     begun.inspect_err(|_| drop(fs::remove_file(&path)))?;
     let length = head.len() as u64;

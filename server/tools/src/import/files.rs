@@ -6,6 +6,7 @@ use super::follower::StopReason;
 use super::{LoadProgress, Target, manifest};
 use crate::{ExitError, Outcome, failed};
 use bytes::Bytes;
+use larder_base::disk::directory_of;
 use larder_persist::checkpoint::is_checkpoint;
 use larder_rdb::file::{FileError, FileReader, Record};
 use larder_rdb::file_writer::first_aux_field;
@@ -120,7 +121,7 @@ impl Files {
 
 /// The `appendonlydir` to which a file belongs.
 fn directory_that_lists(path: &Path) -> Option<&Path> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = directory_of(path);
     let files = manifest::files(&manifest::find(directory).ok()?).ok()?;
     files.iter().any(|file| file.file_name() == path.file_name()).then_some(directory)
 }

@@ -11,6 +11,7 @@ use crate::rpc::control::{ControlReply, ControlRequest};
 use coordination::PendingCut;
 use futures::future::join_all;
 use larder_base::clock::{self, UnixMs};
+use larder_base::disk;
 use larder_base::ids::NodeNo;
 use larder_config::{SavePoints, Settings, setting};
 use larder_engine::flush_counter::{flushes, until_flushed};
@@ -303,15 +304,16 @@ impl Checkpointer {
     }
 
     /// The bytes of items for which the data directory's disk has space: for two checkpoints, and as much again for a
-    /// write-ahead log. Unlimited if the node keeps neither.
+    /// write-ahead log. Unlimited if the node keeps neither, or the disk reports no size.
     pub fn disk_capacity(&self, has_wal: bool) -> u64 {
         let directory = &self.cluster.data_dir;
-        let Some(disk) = rustix::fs::statvfs(directory).ok().filter(|_| has_wal || self.is_on()) else {
+        let free_bytes = if has_wal || self.is_on() { disk::free_bytes(directory) } else { u64::MAX };
+        if free_bytes == u64::MAX {
             return u64::MAX;
-        };
+        }
         let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
         let own_bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-        disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(own_bytes) / if has_wal { 4 } else { 2 }
+        free_bytes.saturating_add(own_bytes) / if has_wal { 4 } else { 2 }
     }
 
     fn path(&self) -> PathBuf {

@@ -3,6 +3,7 @@
 use super::replay::{Replay, ReplayedReplica};
 use crate::disks::own_checkpoint;
 use crate::replicas::checkpoint::{SectionHeader, raft_state, write_replica};
+use larder_base::disk::rename_durably;
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
 use larder_keyspace::KeyspaceShape;
@@ -12,7 +13,7 @@ use larder_persist::checkpoint::{
 use larder_persist::wal::{Ending, Record, Segment, Wal, remove};
 use larder_replication::partition::Role;
 use parking_lot::Mutex;
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
@@ -260,9 +261,7 @@ impl Recovery {
         }
         writer.finish()?;
         // The WAL is removed next, so the rename must be durable first.
-        fs::rename(&path, checkpoint)
-            .and_then(|()| File::open(&self.data_dir)?.sync_all())
-            .map_err(|source| CheckpointError::Io { path, source })?;
+        rename_durably(&path, &checkpoint).map_err(|source| CheckpointError::Io { path, source })?;
         Ok(has_all)
     }
 

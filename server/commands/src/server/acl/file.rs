@@ -2,8 +2,9 @@
 
 use super::ADMIN;
 use super::change::{change, existing, may_use_channels, parse_file, put};
+use larder_base::disk::replace_file;
 use larder_base::users::{DEFAULT, Users};
-use larder_config::{read_lines, replace_file, setting};
+use larder_config::{read_lines, setting};
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
 use larder_engine::services::access;

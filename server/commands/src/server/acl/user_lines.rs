@@ -3,9 +3,10 @@
 
 use super::change::{check_name, may_use_channels, parse, put};
 use super::password::close;
+use larder_base::disk::replace_file;
 use larder_base::ids::UserNo;
 use larder_base::users::{DEFAULT, Users};
-use larder_config::{Settings, UserLine, read_lines, replace_file, setting};
+use larder_config::{Settings, UserLine, read_lines, setting};
 use larder_engine::acl::User;
 use larder_engine::acl::user::digest;
 use larder_engine::node::NodePort;
