@@ -1,13 +1,13 @@
 //! Reaches a restarted peer at the IP address from which it has called, while its name does not lead there yet.
 //! Resolvers cache the absence of a pod, and its former address, for up to half a minute.
 
-use crate::handshake::HandshakeError;
+use crate::names::resolve;
 use larder_base::topology::HostPort;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
-use tokio::net::TcpStream;
 
 /// How long a caller's address is tried.
 const LIFETIME: Duration = Duration::from_secs(120);
@@ -24,15 +24,16 @@ impl Fallbacks {
         }
     }
 
-    /// Connects to an advertised address, or else to its fallback. The handshake decides who is there.
-    pub async fn connect(&self, advertised: &HostPort) -> Result<TcpStream, HandshakeError> {
-        let error = match crate::connect(advertised).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => error,
-        };
+    /// The addresses of an advertised name, and then its fallback. The handshake decides who is there.
+    pub async fn resolve(&self, advertised: &HostPort) -> io::Result<Vec<SocketAddr>> {
+        let resolved = resolve(advertised).await;
         let known = self.0.lock().get(advertised).copied();
-        let Some((caller, _)) = known.filter(|(_, since)| since.elapsed() < LIFETIME) else { return Err(error) };
-        crate::connect(&HostPort { host: caller.to_string(), port: advertised.port }).await.or(Err(error))
+        let Some((caller, _)) = known.filter(|(_, since)| since.elapsed() < LIFETIME) else { return resolved };
+        let (mut addresses, fallback) = (resolved.unwrap_or_default(), SocketAddr::new(caller, advertised.port));
+        if !addresses.contains(&fallback) {
+            addresses.push(fallback);
+        }
+        Ok(addresses)
     }
 }
 
@@ -42,12 +43,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_does_not_resolve_is_reached_at_its_callers_address() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let bound = listener.local_addr().unwrap();
+        let bound = SocketAddr::from(([127, 0, 0, 1], 7));
         // The resolver refuses a name with a null byte without asking a server.
         let (advertised, fallbacks) = (HostPort { host: "pod\0".into(), port: bound.port() }, Fallbacks::default());
-        assert!(fallbacks.connect(&advertised).await.is_err());
+        assert!(fallbacks.resolve(&advertised).await.is_err());
         fallbacks.note(&advertised, bound.ip());
-        assert_eq!(fallbacks.connect(&advertised).await.unwrap().peer_addr().unwrap(), bound);
+        assert_eq!(fallbacks.resolve(&advertised).await.unwrap(), [bound]);
     }
 }

@@ -14,8 +14,10 @@ mod frame;
 mod handshake;
 mod links;
 mod locate;
+mod names;
 #[cfg(feature = "testing")]
 pub mod released;
+mod tcp;
 mod tls;
 mod unreachable_warnings;
 
@@ -25,6 +27,8 @@ pub use frame::Body;
 pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, PeerIdentity, password_key};
 pub use links::Path;
 pub use locate::{Route, locate};
+pub use names::resolve;
+pub use tcp::connect;
 pub use tls::{PeerCertificates, TlsMode};
 
 use bytes::Bytes;
@@ -39,6 +43,7 @@ use links::{Links, MAIN};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -50,8 +55,6 @@ use unreachable_warnings::UnreachableWarnings;
 
 /// The refusal that members get from a node that has not joined their cluster yet.
 pub const NO_CLUSTER_YET: &str = "a new node is here, which has no cluster yet";
-/// Timeout for making a TCP connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// First and longest pause between attempts to reach a peer.
 const REDIAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
 /// Long messages have longer timeouts: at least this many bytes per millisecond are expected, which a link of 100
@@ -62,11 +65,6 @@ const BYTES_PER_MS: usize = 8 * 1024;
 const UNAUTHENTICATED_MAX: usize = 256;
 /// Most connections of all links together, unless there are more peers. File descriptors are reserved for them.
 const CONNECTIONS_MAX: usize = 128;
-/// An unused connection is probed after this time, so that no firewall forgets it.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
-/// The kernel closes a connection if the peer acknowledges nothing for this long.
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a call had no reply.
 #[derive(Debug, thiserror::Error, Clone, Copy, PartialEq, Eq)]
@@ -274,7 +272,7 @@ impl Peers {
     }
 
     async fn accept(self: Arc<Self>, stream: TcpStream, place: OwnedSemaphorePermit) -> Result<(), HandshakeError> {
-        tune(&stream)?;
+        tcp::tune(&stream)?;
         // A node that is still starting cannot reply; the peer tries again.
         let Some(service) = self.service.read().clone() else {
             let is_remote = Route::of(&stream).is_ok_and(|route| route.local != route.remote);
@@ -407,10 +405,20 @@ impl Peers {
         }
     }
 
-    /// Connects to a peer, trying each key until one is accepted.
+    /// Connects to a peer at its advertised address.
     async fn dial(&self, address: &HostPort, me: &PeerIdentity) -> Result<(Stream, PeerIdentity), HandshakeError> {
+        self.dial_resolved(&address.host, &self.fallbacks.resolve(address).await?, me).await
+    }
+
+    /// Connects to a peer at one of the addresses of its `host`, trying each key until one is accepted.
+    async fn dial_resolved(
+        &self,
+        host: &str,
+        addresses: &[SocketAddr],
+        me: &PeerIdentity,
+    ) -> Result<(Stream, PeerIdentity), HandshakeError> {
         for key in self.keys(true) {
-            let mut stream = self.connect(address).await?;
+            let mut stream = self.connect(host, addresses).await?;
             match handshake::dial(&mut stream, &key, me).await {
                 Ok(other) => {
                     self.found_open.fetch_or(key.is_empty(), Ordering::Relaxed);
@@ -424,15 +432,15 @@ impl Peers {
     }
 
     /// A connection for the handshake, over TLS if that is wanted.
-    async fn connect(&self, address: &HostPort) -> Result<Stream, HandshakeError> {
+    async fn connect(&self, host: &str, addresses: &[SocketAddr]) -> Result<Stream, HandshakeError> {
         let certificates = self.certificates.read().clone();
-        let connect = |address| self.fallbacks.connect(address);
+        let connect = || tcp::connect_to_any(addresses);
         Ok(match certificates.filter(|certificates| certificates.wanted != TlsMode::No) {
-            None => connect(address).await?.into(),
+            None => connect().await?.into(),
             Some(certificates) => {
-                match Stream::connect(connect(address).await?, &address.host, &certificates).await {
+                match Stream::connect(connect().await?, host, &certificates).await {
                     // The other node does not know TLS yet.
-                    Err(_) if certificates.wanted == TlsMode::Optional => connect(address).await?.into(),
+                    Err(_) if certificates.wanted == TlsMode::Optional => connect().await?.into(),
                     secure => secure?,
                 }
             }
@@ -501,7 +509,7 @@ impl Peers {
     }
 
     /// Connects to `address` as a guest, makes one call of the control service and closes the connection. Returns the
-    /// other node's identity and its reply.
+    /// other node's identity and its reply. Name resolution does not count against `timeout`.
     ///
     /// # Errors
     /// If there is no connection or no reply, or if this node itself answers, or another process with its identity.
@@ -512,9 +520,10 @@ impl Peers {
         body: &Bytes,
         timeout: Duration,
     ) -> Result<(PeerIdentity, Bytes), HandshakeError> {
+        let addresses = self.fallbacks.resolve(address).await?;
         let call = async {
             let me = PeerIdentity { no: NodeNo(0), ..self.me() };
-            let (stream, other) = self.dial(address, &me).await?;
+            let (stream, other) = self.dial_resolved(&address.host, &addresses, &me).await?;
             if other.name == me.name {
                 return Err(if other.process == me.process { HandshakeError::Myself } else { HandshakeError::Twin });
             }
@@ -599,18 +608,4 @@ impl PeerService for NoService {
     fn admit(&self, _: &PeerIdentity) -> Result<(), String> {
         Ok(())
     }
-}
-
-async fn connect(address: &HostPort) -> Result<TcpStream, HandshakeError> {
-    let connect = TcpStream::connect((address.host.as_str(), address.port));
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| HandshakeError::Timeout)??;
-    tune(&stream)?;
-    Ok(stream)
-}
-
-fn tune(stream: &TcpStream) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-    socket2::SockRef::from(stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
-    stream.set_nodelay(true)
 }

@@ -11,7 +11,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 /// An address of the setting `bind`.
@@ -45,8 +44,6 @@ pub(super) struct AdvertisedAddresses {
     pub peer: HostPort,
 }
 
-/// Timeout of the node's test connection to itself.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Grace period before the warning: Kubernetes and similar systems publish a container's name some seconds after its
 /// start.
 const NAMING_TIME: Duration = Duration::from_secs(10);
@@ -79,13 +76,13 @@ impl Unreachable {
         let name = format!("{address} ({setting})");
         let begun = Instant::now();
         let mut is_reported = false;
-        while let Err(reason) = connect(&address).await {
+        while let Err(reason) = larder_peer::connect(&address).await {
             if !is_reported && begun.elapsed() >= NAMING_TIME {
                 is_reported = true;
                 tracing::warn!(
                     setting,
                     %address,
-                    reason,
+                    %reason,
                     "this node cannot reach itself at an address that it advertises: others may not either"
                 );
                 self.0.lock().push(name.clone());
@@ -103,16 +100,6 @@ impl Unreachable {
         let addresses = self.0.lock();
         let all = addresses.join(", ");
         (!addresses.is_empty()).then(|| format!("it cannot reach itself at the advertised address {all}"))
-    }
-}
-
-/// Connects to an address and hangs up. The error says why that failed.
-async fn connect(address: &HostPort) -> Result<(), String> {
-    let connecting = TcpStream::connect((address.host.as_str(), address.port));
-    match tokio::time::timeout(CHECK_TIMEOUT, connecting).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("no answer".into()),
     }
 }
 

@@ -10,11 +10,10 @@ use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_metadata::MetadataState;
-use larder_peer::Peers;
+use larder_peer::{Peers, connect};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 /// The longest wait. The other nodes may be gone for good, and `larder remove` needs this one to go on.
@@ -75,8 +74,8 @@ impl MissingAddress {
     }
 }
 
-/// Whether another machine accepts connections at `address`.
+/// Whether another machine accepts connections at `address`. A slow lookup of its name serves a later call.
 async fn is_on_another_machine(address: &HostPort) -> bool {
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
+    let connected = timeout(CONNECT_TIMEOUT, connect(address)).await;
     matches!(connected, Ok(Ok(stream)) if stream.peer_addr().is_ok_and(|remote| !is_local(remote.ip())))
 }
