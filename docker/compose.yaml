@@ -3,7 +3,8 @@
 #   openssl rand -hex 32 > docker/cluster-secret && chmod 644 docker/cluster-secret    # readable by the container's user
 #   docker compose -f docker/compose.yaml up --build
 #
-# The nodes may start in any order: all have the same --join list, whose first node founds the cluster.
+# The nodes may start in any order: all have the same --join list, whose first node founds the cluster once
+# all three have said that they have none.
 #
 # Any Redis client may use 127.0.0.1:6379, 6380 or 6381. A cluster-aware client starts from node-1:7379, and
 # learns the ports 7379 and 9379 of node-1, node-2 and node-3: run it in the network `larder`.

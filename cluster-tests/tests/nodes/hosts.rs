@@ -92,8 +92,6 @@ fn a_wrong_secret_stops_only_its_own_node() {
     let commands = r#"
 export LARDER_CLUSTER_SECRET=a-secret-of-the-test
 export serve="larder serve --protected-mode no --partitions 2 --join 10.0.0.1 10.0.0.2 10.0.0.3"
-waits() { until [[ $(larder status 2>&1 || true) == *"$1"* ]]; do sleep 0.05; done; }
-export -f waits
 on 10.0.0.3 <<'END'
     $serve --data-dir unbound >unbound.log 2>&1 &
     waits "need --bind 0.0.0.0"
@@ -108,13 +106,83 @@ on 10.0.0.1 <<'END'
 END
 on 10.0.0.2 <<'END'
     $serve --bind 0.0.0.0 >larder.log 2>&1 &
-    members "10.0.0.1:6379 10.0.0.2:6379"
 END
 on 10.0.0.3 <<'END'
     until grep -qs "cannot be joined: the peer has another cluster secret" larder.log; do sleep 0.05; done
+    while [ -n "$(ss -Hltn)" ]; do sleep 0.05; done
+    $serve --bind 0.0.0.0 >corrected.log 2>&1 &
+    members "10.0.0.1:6379 10.0.0.2:6379 10.0.0.3:6379"
 END
 "#;
     run("a wrong secret", commands);
+}
+
+/// The command of a node that joins by the name `cache.test`.
+const BY_NAME: &str = r#"
+export LARDER_CLUSTER_SECRET=a-secret-of-the-test
+export serve="larder serve --bind 0.0.0.0 --protected-mode no --partitions 2 --join cache.test"
+export all="10.0.0.1:6379 10.0.0.2:6379 10.0.0.3:6379"
+"#;
+
+#[test]
+fn one_name_for_all_nodes_makes_one_cluster_as_it_gets_their_addresses() {
+    let commands = r#"
+name cache.test 10.0.0.2
+on 10.0.0.2 <<'END'
+    $serve >larder.log 2>&1 &
+    waits "has found 1"
+END
+name cache.test 10.0.0.2 10.0.0.3
+on 10.0.0.3 <<'END'
+    $serve >larder.log 2>&1 &
+END
+until grep -qs "has found 2" 10.0.0.[23]/larder.log; do sleep 0.1; done
+name cache.test 10.0.0.2 10.0.0.3 10.0.0.1 fd00::1
+on 10.0.0.1 <<'END'
+    $serve >larder.log 2>&1 &
+    for n in 1 2 3; do members "$all" -h 10.0.0.$n; done
+    prints OK redis-cli SET kept yes
+    kill -KILL $!
+    wait $! || true
+    rm -r larder-data-6379
+    $serve >>larder.log 2>&1 &
+    members "$all"
+    prints yes redis-cli GET kept
+END
+"#;
+    run("one name for all", &[BY_NAME, commands].concat());
+}
+
+#[test]
+fn the_name_of_one_node_for_all_makes_one_cluster() {
+    let commands = r#"
+name cache.test 10.0.0.2
+for n in 1 2 3; do on 10.0.0.$n <<<'$serve >larder.log 2>&1 &'; done
+on 10.0.0.3 <<<'members "$all"'
+"#;
+    run("the name of one for all", &[BY_NAME, commands].concat());
+}
+
+#[test]
+fn nodes_join_and_link_despite_a_slow_resolver_and_a_silent_address() {
+    let commands = r#"
+# No machine has 10.0.0.9. Every lookup waits three seconds for it before the file of hosts is read.
+printf 'nameserver 10.0.0.9
+options timeout:3 attempts:1
+' >resolv.conf
+echo 'hosts: dns files' >nsswitch.conf
+for file in resolv.conf nsswitch.conf; do mount --bind $file /etc/$file; done
+for n in 1 2; do on 10.0.0.$n <<<'ip neigh add 10.0.0.9 lladdr 02:00:00:00:00:09 dev eth0'; done
+name cache.test 10.0.0.9 10.0.0.1
+printf '%s second.test
+' 10.0.0.9 10.0.0.2 >>hosts
+on 10.0.0.1 <<<'${serve% --join*} >larder.log 2>&1 &'
+on 10.0.0.2 <<'END'
+    $serve --advertise-peer second.test:16379 >larder.log 2>&1 &
+    members "10.0.0.1:6379 10.0.0.2:6379"
+END
+"#;
+    run("a slow resolver", &[BY_NAME, commands].concat());
 }
 
 #[test]

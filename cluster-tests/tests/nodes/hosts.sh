@@ -44,7 +44,21 @@ members() {
     until larder status "$@" --json >status.log 2>&1 &&
         [ "$(grep -o '"client": "[^"]*' status.log | cut -d'"' -f4 | sort | xargs)" = "$wanted" ]; do sleep 0.2; done
 }
-export -f scp prints refused members
+
+# Waits until the status of the machine's node has this text.
+waits() {
+    until [[ $(larder status 2>&1 || true) == *"$1"* ]]; do sleep 0.05; done
+}
+
+# Gives the name $1 exactly the following addresses, on all machines.
+name() {
+    { echo 127.0.0.1 localhost && printf "%s $1\n" "${@:2}"; } >"$top/hosts"
+}
+export -f scp prints refused members waits name
+
+export RESOLV_MULTI=on
+echo 127.0.0.1 localhost >hosts
+mount --bind hosts /etc/hosts
 
 ip link add hub type bridge
 ip link set hub up

@@ -27,6 +27,7 @@ mod faults;
 mod flushes;
 mod follow_connections;
 mod follower_reads;
+mod founding;
 mod full_cache;
 mod functions;
 mod guide;

@@ -151,7 +151,7 @@ sentinel: 26379
     {{- $_ = set $settings "tls-cluster" .cluster -}}
   {{- end -}}
 {{- end -}}
-{{- $defaults := dict "initial-maxmemory-protect" "@queues" "credentials-grace" 60 "bootstrap-quorum" "all" -}}
+{{- $defaults := dict "initial-maxmemory-protect" "@queues" "credentials-grace" 60 -}}
 {{- /* Users in `config` only seed a cluster, which may have got more users by commands since. */ -}}
 {{- if not (or (hasKey .Values.config "aclfile") (hasKey .Values.config "user")) -}}
   {{- $_ = set $defaults "credentials-owner" "files" -}}

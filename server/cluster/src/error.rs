@@ -20,7 +20,7 @@ pub enum ClusterError {
     Refused(String),
     /// The node at an address that this one was given belongs to another cluster, or is no Larder node.
     #[error("{at} cannot be joined: {reason}")]
-    NotOurCluster { at: HostPort, reason: String },
+    NotOurCluster { at: String, reason: String },
     /// The other members could not reach the address that this node advertises.
     #[error("{0}")]
     Unreachable(String),

@@ -170,6 +170,13 @@ pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
     core.spawn(super::cluster_clients::advertise_replica_port(Arc::clone(node)).boxed());
     core.spawn(super::reconfiguring::announce_shards(Arc::clone(node)).boxed());
     core.spawn(unlock::watch(Arc::clone(node)).boxed());
+    core.spawn(disconnect_when_displaced(Arc::clone(node)).boxed());
+}
+
+/// Closes all connections once the node is displaced: blocked clients and subscribers would otherwise never notice.
+async fn disconnect_when_displaced(node: Arc<Node>) {
+    node.cluster.displacement().wait().await;
+    node.clients.list().iter().for_each(|client| client.kill());
 }
 
 /// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.

@@ -74,7 +74,7 @@ impl Discovery {
     }
 
     /// Whether the metadata state has this start of the node.
-    fn is_registered(&self) -> bool {
+    pub fn is_registered(&self) -> bool {
         self.metadata.state().nodes.get(&self.place.no).is_some_and(|node| node.incarnation >= self.place.incarnation)
     }
 

@@ -1,6 +1,8 @@
 //! How a node founds, joins, rejoins and leaves a cluster, and how it finds its peers.
 
+pub(crate) mod applicant;
 pub(crate) mod bootstrap;
+pub(crate) mod claims;
 pub(crate) mod compatibility;
 pub(crate) mod discovery;
 pub mod identity;

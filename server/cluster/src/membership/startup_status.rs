@@ -31,8 +31,8 @@ const REMINDER_PERIOD: Duration = Duration::from_secs(600);
 pub(crate) enum Stage {
     #[default]
     Starting,
-    /// It asks other nodes to admit it. Has their addresses and last answers.
-    Joining(Vec<(HostPort, String)>),
+    /// It asks other nodes to admit it. Has each address with its last answer.
+    Joining(Vec<String>),
     /// It is a member and registers its new start.
     Registering,
     /// It was admitted and waits for the metadata state, which the other nodes send to its peer address.
@@ -106,10 +106,7 @@ impl Waiting {
         }
         let stage = self.stage.lock().clone();
         let what = match (stage, self.member.get()) {
-            (Stage::Joining(asked), _) => {
-                let asked: Vec<String> = asked.iter().map(|(at, answer)| format!("{at} ({answer})")).collect();
-                format!("to be admitted by {}", asked.join(" or "))
-            }
+            (Stage::Joining(asked), _) => format!("to be admitted by {}", asked.join(" or ")),
             (Stage::Registering, Some(member)) => member.missing(),
             (Stage::Following, Some(member)) => format!(
                 "for the metadata state, which the other nodes send to the peer address that this one advertises, \
@@ -264,8 +261,7 @@ mod tests {
     fn the_status_names_the_seeds() {
         let waiting = Waiting::default();
         assert!(waiting.reason().ends_with("it waits for its start to end"));
-        let at = |port| HostPort { host: "cache".into(), port };
-        waiting.enter(Stage::Joining(vec![(at(1), "no answer".into()), (at(2), "later".into())]));
+        waiting.enter(Stage::Joining(vec!["cache:1 (no answer)".into(), "cache:2 (later)".into()]));
         let reason = waiting.reason();
         assert!(reason.ends_with("to be admitted by cache:1 (no answer) or cache:2 (later)"), "{reason}");
     }

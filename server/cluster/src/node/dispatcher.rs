@@ -6,9 +6,10 @@ use super::rotation::client_credentials;
 use super::{ClusterNode, ForwardServer};
 use crate::member::clock_skew::ClockReading;
 use crate::member::slowness;
+use crate::membership::claims;
 use crate::routing::forwarding;
 use crate::rpc::addresses::{MemberAddress, MemberAddresses};
-use crate::rpc::control::{CheckStep, ControlReply, ControlRequest};
+use crate::rpc::control::{AddressClaim, CheckStep, ControlReply, ControlRequest};
 use crate::rpc::own_address::{check_newcomer, is_on_one_machine};
 use crate::rpc::service;
 use bytes::Bytes;
@@ -244,8 +245,16 @@ impl ControlHandler {
             }
             ControlRequest::IsStopping if self.is_stopping() => ControlReply::Accepted,
             ControlRequest::IsStopping => ControlReply::Later("no".into()),
-            ControlRequest::HasNoCluster => ControlReply::Later("this node has a cluster".into()),
+            ControlRequest::HasNoCluster | ControlRequest::Introduce(_) => ControlReply::Later("it is a member".into()),
+            ControlRequest::Claim(claim) => self.answer_claim(&claim, &state),
             ControlRequest::Join(other) => self.join(other, &state),
+        }
+    }
+
+    fn answer_claim(&self, claim: &AddressClaim, state: &MetadataState) -> ControlReply {
+        match self.node {
+            Some(_) => claims::answer(claim, &self.from, &self.peers.me(), state, &self.addresses),
+            None => ControlReply::Later("this node is starting".into()),
         }
     }
 
@@ -270,6 +279,9 @@ impl ControlHandler {
     }
 
     async fn register(&self, registration: Registration, cluster: &Cluster) -> ControlReply {
+        if let Some(reason) = self.addresses.displacement.get().filter(|_| registration.cluster.is_none()) {
+            return ControlReply::Later(reason.clone());
+        }
         if let Some(Route { local, remote }) = self.from.route.filter(|_| registration.cluster.is_none()) {
             if let Err(error) = self.settle_address(local).await {
                 return ControlReply::Later(error.to_string());

@@ -11,6 +11,7 @@ use larder_replication::partition::Role;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::SetOnce;
 
 /// Interval at which a newly joined node checks its own readiness.
 const POLL_PERIOD: Duration = Duration::from_secs(1);
@@ -21,8 +22,17 @@ impl ClusterNode {
         self.check_ready(true)
     }
 
+    /// Set, with the remedy, once another cluster has claimed this node's address. The node must then refuse clients.
+    #[inline]
+    pub fn displacement(&self) -> &SetOnce<String> {
+        &self.addresses.displacement
+    }
+
     /// Checks readiness. Without `awaits_replicas`, only the replicas that the node already has are considered.
     fn check_ready(&self, awaits_replicas: bool) -> Result<(), String> {
+        if let Some(reason) = self.displacement().get() {
+            return Err(reason.clone());
+        }
         if let Err(error) = self.metadata.check_running() {
             return Err(format!("{error}; fix that, then restart this node"));
         }

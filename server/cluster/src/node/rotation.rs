@@ -16,7 +16,7 @@ use larder_metadata::MetadataState;
 use larder_peer::{HandshakeError, Peers};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// The longest wait for files to arrive. A kubelet takes a minute or two.
 const WAIT_MAX: Duration = Duration::from_secs(300);
@@ -36,9 +36,8 @@ pub(super) fn client_credentials(settings: &Settings) -> Vec<ClientCredential> {
 /// Waits until no running seed has another cluster secret or CA.
 pub(super) async fn agree_with_seeds(peers: &Peers, config: &ClusterConfig) {
     if Rotation::is_on(&config.settings) {
-        let found = config.join.iter().map(|seed| timeout(ANSWER_TIMEOUT, seeds::find(seed, &config.listening)));
-        let found: Vec<_> = join_all(found).await.into_iter().flatten().flatten().map(|(peer, _)| peer).collect();
-        agree(peers, config, &found).await;
+        let found = join_all(config.join.iter().map(|seed| seeds::running(seed, &config.listening))).await;
+        agree(peers, config, &found.concat()).await;
         // From here on, joining reports the seeds' answers.
         config.waiting.refusals.lock().clear();
     }

@@ -11,11 +11,13 @@ use super::rotation::{agree_with_members, agree_with_seeds};
 use super::{ClusterConfig, ClusterNode, GroupLink, MetadataLink};
 use crate::error::ClusterError;
 use crate::member::{Member, MemberDependencies};
+use crate::membership::applicant::Applicant;
 use crate::membership::bootstrap::ClusterlessService;
+use crate::membership::claims::claim_addresses;
 use crate::membership::compatibility::MemberStart;
 use crate::membership::discovery::Discovery;
 use crate::membership::identity::{ClusterMembership, DataDir};
-use crate::membership::join::{Applicant, confirmed, ensure_one_cluster, is_registered, others, register, until_state};
+use crate::membership::join::{confirmed, is_registered, others, register, until_state};
 use crate::membership::late_network::{self, MissingAddress};
 use crate::membership::link_keys::link_keys;
 use crate::membership::seeds;
@@ -174,9 +176,10 @@ impl Startup {
                 agree_with_seeds(&self.peers, &self.config).await;
                 self.peers.set_service(Arc::clone(&newcomer) as Arc<dyn PeerService>);
                 let needs_all = self.config.settings.get(setting!("bootstrap-quorum")) == "all";
-                let mut applicant =
-                    Applicant { peers: &self.peers, listening, registration: &mut self.registration, needs_all };
-                applicant.join(seeds, waiting, &newcomer).await?
+                let (peers, registration, replicas) = (&*self.peers, &mut self.registration, self.config.replicas);
+                Applicant { peers, listening, registration, needs_all, replicas }
+                    .join(seeds, waiting, &newcomer)
+                    .await?
             }
         };
         Ok(match joined {
@@ -255,6 +258,7 @@ impl Startup {
         }
         peers.set_service(Arc::clone(&dispatcher) as Arc<dyn PeerService>);
         addresses.link();
+        tokio::spawn(claim_addresses(Arc::clone(&discovery)).boxed());
         if origin == StartKind::Member {
             config.waiting.enter(Stage::Registering);
             tokio::select! {
@@ -283,8 +287,6 @@ impl Startup {
         asked?;
         let last = metadata.opened_at();
         if last < confirmed {
-            // The answer may concern a node with the same number in another cluster.
-            ensure_one_cluster(peers, metadata, registration, &seeds).await?;
             let path = config.data_dir.path().to_owned();
             return Err(DataDirError::MetadataOutdated { path, last, confirmed }.into());
         }

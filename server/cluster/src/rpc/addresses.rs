@@ -18,6 +18,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::SetOnce;
 
 /// The peer address of one incarnation of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +84,8 @@ pub(crate) struct MemberAddresses {
     metadata: MetadataGroup,
     announced: Mutex<AnnouncedAddresses>,
     removal_reason: OnceLock<String>,
+    /// Set, with the remedy, once another cluster has claimed this node's address.
+    pub displacement: SetOnce<String>,
     /// Where this node listens.
     pub listening: Listening,
 }
@@ -94,6 +97,7 @@ impl MemberAddresses {
             metadata: metadata.clone(),
             announced: Mutex::default(),
             removal_reason: OnceLock::new(),
+            displacement: SetOnce::new(),
             listening,
         }
     }

@@ -5,6 +5,7 @@
 use super::addresses::MemberAddress;
 use crate::stats::PeerStats;
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::topology::HostPort;
 use larder_metadata::{ClusterId, Generation, Registration, Settings};
 use larder_replication::partition::check::{ReplicaDigest, ScanProgress};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ pub enum ControlRequest {
     #[serde(rename = "Recall")]
     LastAcknowledged { no: NodeNo },
     /// Asks the receiver to join the cluster of the node at this peer address: the other half of CLUSTER MEET.
-    Join(larder_base::topology::HostPort),
+    Join(HostPort),
     /// Announces a restarted member's current address, and asks for the addresses of all other members. The handshake
     /// identifies the sender except for its node number, which the request carries.
     #[serde(rename = "Back")]
@@ -40,13 +41,27 @@ pub enum ControlRequest {
     /// Asks a member whether it is shutting down.
     #[serde(rename = "DoYouStop")]
     IsStopping,
-    /// Asks whether the receiver, too, has no cluster yet.
+    /// Asks whether the receiver, too, has no cluster yet. Version 0.5 sends it in place of `Introduce`.
     #[serde(rename = "HaveYouNone")]
     HasNoCluster,
     /// A step of the comparison of a partition's replicas.
     Check(PartitionId, CheckStep),
     /// Asks which credentials of clients the node accepts, apart from those of users.
     ClientCredentials,
+    /// Asks a node without a cluster whether it is the first of its list, and gives it the sender's peer address.
+    Introduce(HostPort),
+    /// Tells the receiver that its address is that of a member of the sender's cluster.
+    Claim(AddressClaim),
+}
+
+/// See [`ControlRequest::Claim`]. All addresses are peer addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressClaim {
+    /// The address to which the claim was sent.
+    pub address: HostPort,
+    pub claimant: HostPort,
+    /// The other members of the claimant's cluster; empty as long as the claimant has not registered its start.
+    pub others: Vec<HostPort>,
 }
 
 /// A valid value of one of [`larder_config::Secret::OF_CLIENTS`].
@@ -106,10 +121,10 @@ pub enum ControlReply {
         reachable: BTreeSet<NodeNo>,
     },
     /// Answers `Returned` if the member already runs at another address: its data directory was cloned.
-    Running { at: larder_base::topology::HostPort },
+    Running { at: HostPort },
     /// Answers `Returned` if that node has left the cluster or was removed from it.
     Gone(String),
-    /// Answers `HasNoCluster`: the node has no cluster.
+    /// Answers `Introduce` and `HasNoCluster`: the node has no cluster.
     None {
         /// Whether the node is the first in its own list of nodes to join.
         is_first: bool,

@@ -13,7 +13,7 @@ use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_metadata::{MetadataState, NodeRecord};
 use larder_peer::Route;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Addresses reserved for documentation, to which only a default route leads.
 const FAR_AWAY: [IpAddr; 2] =
@@ -57,9 +57,7 @@ impl Listening {
 
     /// Whether other machines can reach the node at `address`, which is one of this machine.
     pub(crate) fn can_advertise(&self, address: IpAddr) -> bool {
-        // Such an address means nothing without the name of an interface.
-        let is_scoped = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
-        !address.is_loopback() && !address.is_unspecified() && !is_scoped && self.accepts_at(address)
+        !address.is_loopback() && !address.is_unspecified() && !is_scoped(address) && self.accepts_at(address)
     }
 
     /// Puts `host` into those of the client, cluster and peer address that are not configured, if it is usable.
@@ -78,17 +76,31 @@ impl Listening {
         hosts.find(|host| self.can_advertise(*host) && is_local(*host))
     }
 
-    /// Whether `seed`, whose host has the addresses `resolved`, is this node.
-    pub(crate) fn is_at(&self, seed: &HostPort, resolved: &[IpAddr]) -> bool {
+    /// Whether this node is at `address`, which is one of those of `seed`.
+    pub(crate) fn is_at(&self, seed: &HostPort, address: IpAddr) -> bool {
         // Debian resolves the machine's own name to 127.0.1.1, where a node need not listen.
-        let is_own_name = |address: &IpAddr| {
-            address.is_loopback() && !is_loopback(seed) && !self.addresses.iter().any(IpAddr::is_loopback)
-        };
-        self.ports.contains(&seed.port)
-            && !resolved.is_empty()
-            && resolved.iter().all(|address| is_local(*address))
-            && resolved.iter().any(|address| self.accepts_at(*address) || is_own_name(address))
+        let is_own_name =
+            address.is_loopback() && !is_loopback(seed) && !self.addresses.iter().any(IpAddr::is_loopback);
+        self.ports.contains(&seed.port) && is_local(address) && (self.accepts_at(address) || is_own_name)
     }
+
+    /// The addresses of a name at which a node like this one listens: those in its families, unless that leaves none.
+    pub(crate) fn select_reachable(&self, mut resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        let is_like_own = |address: &SocketAddr| {
+            !is_scoped(address.ip()) && self.addresses.iter().any(|bound| bound.is_ipv4() == address.is_ipv4())
+        };
+        if resolved.iter().any(is_like_own) {
+            resolved.retain(is_like_own);
+        }
+        resolved.sort_unstable();
+        resolved.dedup();
+        resolved
+    }
+}
+
+/// Whether an address means nothing without the name of an interface.
+fn is_scoped(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 fn interfaces() -> Vec<Interface> {
@@ -208,12 +220,23 @@ mod tests {
 
     #[test]
     fn a_node_recognizes_itself_among_the_seeds() {
-        assert!(listening("0.0.0.0").is_at(&at("cache-1"), &ips("127.0.1.1")));
-        assert!(listening("10.0.0.1").is_at(&at("cache-1"), &ips("127.0.1.1")));
-        assert!(!listening("127.0.0.2").is_at(&at("cache-1"), &ips("127.0.0.3")));
-        assert!(!listening("10.0.0.1").is_at(&at("localhost"), &ips("127.0.0.1")));
-        assert!(!listening("0.0.0.0").is_at(&HostPort { port: 2, ..at("localhost") }, &ips("127.0.0.1")));
-        assert!(!listening("0.0.0.0").is_at(&at("unknown"), &[]));
+        assert!(listening("0.0.0.0").is_at(&at("cache-1"), ips("127.0.1.1")[0]));
+        assert!(listening("10.0.0.1").is_at(&at("cache-1"), ips("127.0.1.1")[0]));
+        assert!(!listening("127.0.0.2").is_at(&at("cache-1"), ips("127.0.0.3")[0]));
+        assert!(!listening("10.0.0.1").is_at(&at("localhost"), ips("127.0.0.1")[0]));
+        assert!(!listening("0.0.0.0").is_at(&HostPort { port: 2, ..at("localhost") }, ips("127.0.0.1")[0]));
+    }
+
+    #[test]
+    fn a_name_stands_for_its_addresses_in_the_families_of_the_node() {
+        let sockets = |words| ips(words).into_iter().map(|ip| SocketAddr::new(ip, 1)).collect::<Vec<_>>();
+        for (bind, resolved, expected) in [
+            ("0.0.0.0", "fd00::1 10.0.0.2 10.0.0.1 10.0.0.2", "10.0.0.1 10.0.0.2"),
+            ("0.0.0.0 ::", "fe80::1 fd00::1 10.0.0.1", "10.0.0.1 fd00::1"),
+            ("0.0.0.0", "fd00::1", "fd00::1"),
+        ] {
+            assert_eq!(listening(bind).select_reachable(sockets(resolved)), sockets(expected), "{bind}");
+        }
     }
 
     #[test]

@@ -172,10 +172,10 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting(
         "bootstrap-quorum",
         Kind::OneOf(&["majority", "all"]),
-        "majority",
+        "all",
         Start,
         "majority|all",
-        "How many nodes of join must report that they have no cluster before the first one founds it",
+        "How many addresses of join must report that they have no cluster before the first node founds one",
     ),
     setting(
         "initial-maxmemory-protect",

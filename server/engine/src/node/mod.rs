@@ -81,6 +81,11 @@ pub trait NodePort:
     /// Whether the node does not belong to a cluster yet; commands on data are refused then.
     fn is_waiting(&self) -> bool;
 
+    /// Why the node has stopped serving, if its address has turned out to belong to another cluster.
+    fn displacement(&self) -> Option<&str> {
+        None
+    }
+
     /// Whether the node cannot serve yet because it is loading its data. May take the partitions' locks.
     fn is_loading(&self) -> bool;
 

@@ -493,7 +493,7 @@ fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
     Err(Rejection::Subscribed(candidate.entry.name))
 }
 
-/// Refuses data commands until this node has joined a cluster.
+/// Refuses data commands until this node has joined a cluster, and messages too once another cluster has displaced it.
 ///
 /// The error is that of Redis Cluster without a majority, and of a node of this cluster that lost the majority while it
 /// was running. LOADING promises that the state ends by itself.
@@ -504,6 +504,11 @@ fn membership(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
         && !matches!(candidate.entry.name, "script|load" | "larder|indexes")
         && spec.family != Family::Search
         || spec.family == Family::Transactions && spec.keys == KeySpec::None;
+    if (!needs_none || spec.family == Family::PubSub)
+        && let Some(reason) = state.dispatcher.node.displacement()
+    {
+        return Err(Rejection::Denied(format!("CLUSTERDOWN {reason}").into_bytes()));
+    }
     if needs_none || !state.dispatcher.node.is_waiting() {
         return Ok(());
     }

@@ -117,8 +117,11 @@ impl Layout {
         if let Some(path) = self.settings.text(setting!("unixsocket")).filter(|_| index > 0) {
             own.push(("unixsocket", format!("{path}.{}", index + 1)));
         }
-        if index > 0 && !self.settings.is_given(setting!("join")) {
-            own.push(("join", SocketAddr::new(host, self.ports(0).peer).to_string()));
+        // With the whole list, the first node also rejoins if it has lost its directory.
+        if self.nodes > 1 && !self.settings.is_given(setting!("join")) {
+            own.extend(
+                (0..self.nodes).map(|other| ("join", SocketAddr::new(host, self.ports(other).peer).to_string())),
+            );
         }
         if !self.settings.is_given(setting!("shutdown-grace")) {
             own.push(("shutdown-grace", GRACE_SECONDS.to_owned()));
@@ -151,11 +154,11 @@ mod tests {
         let layout = layout(line).unwrap();
         let flags = |index| layout.flags(index, Ipv4Addr::LOCALHOST.into(), Path::new("d")).join(" ") + " ";
         let second = "port=7001 cluster-port=8001 peer-port=17001 http-port=81 data-dir=d/node-7001 maxmemory=1gb \
-                      shutdown-grace=9 unixsocket=s.2 advertise-client=a:2 join=127.0.0.1:17000 http-keys=yes \
-                      http-commands=yes";
+                      shutdown-grace=9 unixsocket=s.2 advertise-client=a:2 join=127.0.0.1:17000 join=127.0.0.1:17001 \
+                      join=127.0.0.1:17002 http-keys=yes http-commands=yes";
         assert!(second.split(' ').all(|flag| flags(1).contains(&format!("--{flag} "))), "{}", flags(1));
         assert_eq!(flags(1).matches("--").count(), second.split(' ').count());
-        assert!(flags(0).contains("--unixsocket=s ") && !flags(0).contains("--join"));
+        assert!(flags(0).contains("--unixsocket=s ") && flags(0).matches("--join").count() == 3);
     }
 
     #[test]

@@ -149,6 +149,10 @@ impl NodePort for Node {
         false
     }
 
+    fn displacement(&self) -> Option<&str> {
+        self.cluster.displacement().get().map(String::as_str)
+    }
+
     fn is_loading(&self) -> bool {
         self.startup_load.is_under_way(&self.cluster)
     }
