@@ -158,6 +158,8 @@ impl FeatureLevel {
     pub const COMPLETE_EVENT_STREAM: Self = Self(6);
     /// Members claim the addresses of unreachable members, so that no other cluster serves there.
     pub const ADDRESS_CLAIMS: Self = Self(6);
+    /// `stop-writes-on-bgsave-error` and `client-query-buffer-limit` take effect.
+    pub const SAFETY_SETTINGS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

@@ -39,6 +39,9 @@ pub enum ClusterError {
     /// The checkpoint or WAL cannot be read. A node that holds the only replicas does not start without them.
     #[error("{0}{advice}", advice = advice(.0))]
     Saved(#[from] CheckpointError),
+    /// The files of Redis that a founding node has found cannot be loaded.
+    #[error("{0}")]
+    FirstLoad(String),
     /// The system gives no random numbers.
     #[error("no random numbers: {0}")]
     Random(std::io::Error),

@@ -41,6 +41,7 @@ async fn start(dir: &Path, join: &[HostPort]) -> Arc<ClusterNode> {
         secret: ClusterSecret::new("secret"),
         settings: Arc::default(),
         initial_settings: Default::default(),
+        before_founding: None,
         machine_bytes: 0,
         certificates: None,
         log: None,

@@ -22,8 +22,9 @@ The flag `--persist none|snapshot|log` is short for values of `save` and `append
 Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG also accept Redis's other names, such as
 `hash-max-ziplist-entries`, `dir` (`data-dir`) and `shutdown-timeout` (`shutdown-grace`).
 
-`CONFIG GET dbfilename` always answers `items.saved`, the name of the node's checkpoint. A file with the configured name is
-[reported, not loaded](../operating/backup-restore.md#files-that-are-not-loaded).
+`CONFIG GET dbfilename` answers `items.saved`, the name of the node's checkpoint. It fails at a node whose checkpoint has
+[only a part of the keys](../operating/backup-restore.md#redis-backup-tools). A file with the configured name is
+[loaded at the first start](../migrating/import.md#starting-in-rediss-directory).
 
 ## Scope
 

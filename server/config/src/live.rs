@@ -89,6 +89,7 @@ pub struct Live {
     pub(super) tcp_keepalive: AtomicU64,
     pub(super) protected: AtomicBool,
     pub(super) bulk_bytes_max: AtomicU64,
+    pub(super) command_bytes_max: AtomicU64,
     pub(super) item_bytes_max: AtomicU64,
     /// `client-output-buffer-limit` for subscribers, and for all others.
     pub(super) output: [[AtomicU64; 3]; 2],
@@ -172,6 +173,16 @@ impl Live {
     #[inline]
     pub fn bulk_bytes_max(&self) -> u64 {
         self.bulk_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Longest command.
+    #[inline]
+    pub fn command_bytes_max(&self) -> u64 {
+        if self.level() < FeatureLevel::SAFETY_SETTINGS {
+            u64::MAX
+        } else {
+            self.command_bytes_max.load(Ordering::Relaxed)
+        }
     }
 
     /// Longest value that memcached's clients may store.

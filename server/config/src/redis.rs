@@ -37,6 +37,8 @@ const STANDARD_ERROR: &str = "logs go to standard error";
 const FOREGROUND: &str = "the process stays in the foreground; it notifies systemd without this setting";
 const NO_SOCKET: &str = "connections use plain TCP or a Unix socket";
 const LOCKED: &str = "there is no such command";
+const NO_HISTORY: &str = "the write-ahead log cannot restore an earlier point in time; use larder backup";
+const PER_STREAM: &str = "set it for each stream with XCFGSET";
 const ANY_CORE: &str = "threads are not pinned to CPUs";
 
 /// All of them, by subject.
@@ -77,8 +79,8 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored("array-slice-size", Integer(256, 65_536), "4096"),
     ignored("array-sparse-kmax", Integer(0, 256), "10"),
     ignored("array-sparse-kmin", Integer(0, 256), "5"),
-    ignored("stream-idmp-duration", Integer(1, 86_400), "100"),
-    ignored("stream-idmp-maxsize", Integer(1, 10_000), "100"),
+    fact("stream-idmp-duration", Integer(1, 86_400), "100", PER_STREAM),
+    fact("stream-idmp-maxsize", Integer(1, 10_000), "100", PER_STREAM),
     ignored("vset-force-single-threaded-execution", YesNo, "no"),
     ignored("extended-redis-compatibility", YesNo, "no"),
     ignored_at_start("list-max-ziplist-entries", Integer(0, LONG), "512"),
@@ -86,22 +88,23 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored_at_start("lua-replicate-commands", YesNo, "yes"),
     ignored("list-compress-depth", Integer(0, INT), "0"),
     // Persistence.
-    ignored_at_start("dbfilename", Text, "dump.rdb"),
-    ignored("stop-writes-on-bgsave-error", YesNo, "yes"),
     ignored("rdbcompression", YesNo, "yes"),
     ignored_at_start("rdbchecksum", YesNo, "yes"),
     ignored("rdb-del-sync-files", YesNo, "no"),
     ignored("rdb-save-incremental-fsync", YesNo, "yes"),
     ignored("sanitize-dump-payload", OneOf(&["no", "yes", "clients"]), "no"),
-    ignored_at_start("appendfilename", Text, "appendonly.aof"),
-    ignored_at_start("appenddirname", Text, "appendonlydir"),
     ignored("no-appendfsync-on-rewrite", YesNo, "no"),
-    ignored("aof-disable-auto-gc", YesNo, "no"),
-    ignored("aof-load-truncated", YesNo, "yes"),
+    fact("aof-disable-auto-gc", YesNo, "no", NO_HISTORY),
+    fact(
+        "aof-load-truncated",
+        YesNo,
+        "yes",
+        "a node starts with the intact part of a truncated write-ahead log, and larder status reports a loss",
+    ),
     ignored("aof-load-corrupt-tail-max-size", Integer(0, LONG), "0"),
     ignored("rdb-version-check", OneOf(&["strict", "relaxed"]), "strict"),
     ignored("aof-rewrite-incremental-fsync", YesNo, "yes"),
-    ignored("aof-timestamp-enabled", YesNo, "no"),
+    fact("aof-timestamp-enabled", YesNo, "no", NO_HISTORY),
     ignored("aof-use-rdb-preamble", YesNo, "yes"),
     // Replication of one server to others.
     also("slaveof", line(fact("replicaof", Text, "", NO_PRIMARY))),
@@ -181,7 +184,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     fact("cluster-preferred-endpoint-type", OneOf(&["ip", "hostname", "unknown-endpoint"]), "ip", ADVERTISED),
     // Connections.
     fact("tcp-backlog", Integer(0, INT), "511", "the listen backlog is fixed"),
-    fact("client-query-buffer-limit", MEMORY, "1073741824", "the maximum command length is fixed"),
     fact("bind-source-addr", Text, "", "the operating system chooses the source address of peer connections"),
     fact("socket-mark-id", Integer(0, u32::MAX as i64), "0", "sockets have no mark"),
     fact("mptcp", YesNo, "no", NO_SOCKET),
@@ -225,7 +227,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored_at_start("syslog-ident", Text, "redis"),
     ignored_at_start("syslog-facility", Text, "local0"),
     ignored_at_start("always-show-logo", YesNo, "no"),
-    ignored("hide-user-data-from-log", YesNo, "no"),
     ignored("locale-collate", Text, ""),
     ignored("max-new-connections-per-cycle", Integer(1, 1000), "10"),
     ignored("max-new-tls-connections-per-cycle", Integer(1, 1000), "1"),

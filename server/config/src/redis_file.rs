@@ -23,7 +23,6 @@ const HARMLESS: &[&str] = &[
     "aof_rewrite_cpulist",
     "bgsave_cpulist",
     "bio_cpulist",
-    "client-query-buffer-limit",
     "cluster-allow-reads-when-down",
     "cluster-announce-human-nodename",
     "cluster-node-timeout",

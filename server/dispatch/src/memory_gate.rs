@@ -1,6 +1,7 @@
 //! Admission of commands by memory and disk space.
 
 use larder_base::ids::DatabaseNo;
+use larder_base::ids::PartitionId;
 use larder_replication::partition::maintenance::{Admission, Maintenance};
 use larder_replication::partition::{Partition, Quota, Role, WorkingMemory};
 
@@ -15,6 +16,8 @@ pub struct Durability {
     pub is_disk_full: bool,
     /// The followers that `min-replicas-to-write` requires.
     pub followers: usize,
+    /// Whether `stop-writes-on-bgsave-error` has stopped the writes of any partition.
+    pub has_unsaved: bool,
 }
 
 /// Decides whether there is memory for a command.
@@ -57,6 +60,11 @@ pub trait MemoryGate: Send + Sync + 'static {
     /// What writes need apart from memory.
     fn durability(&self) -> Durability {
         Durability::default()
+    }
+
+    /// Whether `stop-writes-on-bgsave-error` has stopped the writes of this partition.
+    fn is_unsaved(&self, _partition: PartitionId) -> bool {
+        false
     }
 
     /// Whether this many bytes fit within the limit at all. If not, the command is refused and nothing is evicted for
@@ -172,7 +180,16 @@ impl MemoryGate for Maintenance {
     }
 
     fn durability(&self) -> Durability {
-        Durability { is_disk_full: self.budget().is_disk_full(), followers: self.budget().min_replicas.followers() }
+        let budget = self.budget();
+        Durability {
+            is_disk_full: budget.is_disk_full(),
+            followers: budget.min_replicas.followers(),
+            has_unsaved: budget.unsaved.has_any(),
+        }
+    }
+
+    fn is_unsaved(&self, partition: PartitionId) -> bool {
+        self.budget().unsaved.contains(partition)
     }
 
     fn may_ever_hold(&self, bytes: usize) -> bool {

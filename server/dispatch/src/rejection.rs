@@ -10,6 +10,9 @@ use std::io::Write;
 /// Maximum bytes of a client's input that an error repeats (Redis: 128).
 const REPEATED_BYTES_MAX: usize = 128;
 
+const UNSAVED: &str = "MISCONF Writes are stopped, since checkpoints cannot be saved to disk. `larder status` names the \
+    error; CONFIG SET stop-writes-on-bgsave-error no accepts writes meanwhile";
+
 const NO_EVENT_STREAM: &str =
     "MISCONF notify-keyspace-stream needs single-partition mode: run `larder keys together`, or unset it";
 
@@ -42,6 +45,8 @@ pub enum Rejection {
     OutOfMemory(OomCause),
     /// The disk is too full for the write-ahead log of a solo partition.
     DiskFull,
+    /// Most replicas fail to save, and `stop-writes-on-bgsave-error` is set.
+    Unsaved,
     /// Fewer followers answer than `min-replicas-to-write` requires.
     TooFewReplicas,
     /// Another node, at this address, serves the slot.
@@ -143,6 +148,7 @@ impl Rejection {
             Self::TooManyWatches => registrations::TOO_MANY,
             Self::Busy => BUSY,
             Self::DiskFull => "MISCONF Errors writing to the AOF file: No space left on device",
+            Self::Unsaved => UNSAVED,
             Self::TooFewReplicas => "NOREPLICAS Not enough good replicas to write.",
             Self::Down => "CLUSTERDOWN The cluster is down",
             Self::BehindFailedWrite => "CLUSTERDOWN The cluster is down: an earlier write of this pipeline has failed",

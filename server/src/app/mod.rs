@@ -14,6 +14,7 @@ mod credentials;
 mod descriptors;
 mod dev;
 mod exposure;
+mod first_load;
 mod freed_memory;
 mod http_client;
 mod huge_pages;
@@ -45,6 +46,7 @@ mod sync_sender;
 mod system;
 mod unix_socket;
 mod unlock;
+mod untouched;
 mod waiting;
 mod wiring;
 

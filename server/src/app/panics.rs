@@ -2,6 +2,7 @@
 
 use larder_base::clock::{self, UnixMs};
 use larder_base::disk::replace_file;
+use larder_base::logging::user_data;
 use larder_base::panics::{self, Applying, LogCommand};
 use larder_keyspace::containment::origin_of;
 use larder_tools::Failure;
@@ -112,7 +113,7 @@ fn location(info: &PanicHookInfo<'_>) -> String {
 }
 
 fn log(info: &PanicHookInfo<'_>, what: &str, backtrace: Option<Backtrace>) {
-    let (location, reason) = (location(info), info.payload_as_str().unwrap_or_default());
+    let (location, reason) = (location(info), user_data(info.payload_as_str().unwrap_or_default()));
     tracing::error!(location, reason, backtrace = backtrace.map(|it| it.to_string()), "{what}");
 }
 

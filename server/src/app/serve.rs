@@ -12,10 +12,11 @@ use super::exposure::Exposure;
 use super::node::Node;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
+use super::untouched::Baseline;
 use super::waiting::{self, WaitingNode};
 use super::{
-    console, descriptors, huge_pages, overview, panics, resources, rest, secret, shutdown, start_settings, system,
-    unix_socket, wiring,
+    console, descriptors, first_load, huge_pages, overview, panics, resources, rest, secret, shutdown, start_settings,
+    system, unix_socket, wiring,
 };
 use clap::ArgMatches;
 use futures::FutureExt;
@@ -24,6 +25,7 @@ use larder_base::clock;
 use larder_base::random::secure_hex;
 use larder_base::topology::HostPort;
 use larder_cluster::Waiting;
+use larder_cluster::disks::redis_files::RedisFiles;
 use larder_cluster::disks::unloaded::{self, DEFAULT_DIRECTORY, UnloadedData};
 use larder_cluster::membership::identity::DataDir;
 use larder_cluster::node::{ClusterConfig, ClusterNode};
@@ -40,7 +42,7 @@ use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
 use larder_telemetry::{
     ClusterPage, CommandRequest, ConnectionHandle, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal,
-    SpareCapacity, Stats, init_logs, serve_http,
+    SpareCapacity, Stats, init_logs, serve_http, set_level,
 };
 use larder_tools::{ExitError, Outcome, failed, misconfigured};
 use rustls::ServerConfig;
@@ -71,6 +73,7 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     configure_allocator();
     let settings = start_settings::load(matches)?;
     init_logs(settings.get(setting!("log-format")) == "json", &settings.get(setting!("loglevel")));
+    apply_log_settings(&settings);
     panics::install_hook();
     if !settings.left_out().is_empty() {
         tracing::info!(settings = settings.left_out().join(" "), "settings that have no effect here");
@@ -99,6 +102,12 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     (bound.unix, _socket_file) = unix_socket::listen(&settings)?.unzip();
     let cores = Cores::start(0).map_err(failed)?;
     runtime.block_on(serve(settings, secret, bound, advertised, data_dir, Arc::new(cores)))
+}
+
+/// Applies the settings that say what is logged.
+pub(super) fn apply_log_settings(settings: &Settings) {
+    set_level(&settings.get(setting!("loglevel")));
+    larder_base::logging::hide_user_data(settings.get(setting!("hide-user-data-from-log")) == "yes");
 }
 
 /// Makes the process ignore SIGHUP, as Redis does: closing a terminal must not end the node and lose its data.
@@ -137,7 +146,7 @@ fn forget_cluster(directory: &mut DataDir) -> Result<(), Box<dyn std::error::Err
 async fn serve(
     settings: Arc<Settings>,
     secret: ClusterSecret,
-    bound: BoundSockets,
+    mut bound: BoundSockets,
     advertised: AdvertisedAddresses,
     data_dir: DataDir,
     cores: Arc<Cores>,
@@ -152,12 +161,12 @@ async fn serve(
     let unreachable = Unreachable::default();
     core.spawn(unreachable.clone().check(advertised.clone()).boxed());
     core.spawn(resources::watch_memory(Arc::clone(&settings)).boxed());
-    let ports = [bound.client, bound.cluster, bound.secure, bound.memcached];
-    let mut listeners: Vec<_> = client_listeners(ports, certificates.as_ref()).into_iter().chain(bound.unix).collect();
-    listeners.extend(optional_listeners(&settings, &bound.addresses, certificates.as_ref())?);
+    let mut listeners = listeners(&settings, &mut bound, certificates.as_ref())?;
     let identity = data_dir.identity();
-    let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();
+    let redis_files = first_load::find(&settings);
+    let unloaded = UnloadedData::new(&settings, redis_files.clone(), !is_restart, &advertised.client);
+    let kept = Baseline::take(data_dir.path()).map_err(failed)?;
     let place = Arc::<Waiting>::default();
     let files =
         CertificateFiles { loaded: certificates.clone(), settings: Arc::clone(&settings), links: Arc::clone(&place) };
@@ -177,8 +186,7 @@ async fn serve(
     });
     let probe = start_http(&waiting, bound.http, &core);
     let links = Links { secret, certificates: certificates.as_ref().and_then(|certificates| certificates.peers()) };
-    let starting =
-        start_cluster(&settings, join, links, &advertised, data_dir, bound.peer, &cores, Arc::clone(&waiting.waiting));
+    let starting = start_cluster(&waiting, join, links, &advertised, data_dir, bound.peer, &cores, redis_files);
     let started = tokio::select! {
         started = waiting.until(starting, &cores, &listeners) => started.map_err(failed)?,
         _ = signals.stop(&settings) => None,
@@ -190,7 +198,8 @@ async fn serve(
     };
     join_settings(&cluster, &waiting).await?;
     listeners.extend(super::replica_port::open_default(&settings, cluster.state().founded_at, certificates.as_ref()));
-    let node = wiring::new_node(&waiting, cluster, &cores, unloaded);
+    let baseline = if is_restart { kept } else { Baseline::of_first_start(&waiting, &cluster.state()) };
+    let node = wiring::new_node(&waiting, cluster, &cores, unloaded, baseline);
     wiring::start_services(&node, &core).await;
     // Before any client is let in.
     super::credentials::start(&node, is_restart).await?;
@@ -213,6 +222,17 @@ fn load_certificates(settings: &Settings, bound: &BoundSockets) -> Result<Option
             .into_iter()
             .any(is_wanted);
     with_tls.then(|| Certificates::load(settings).map(Arc::new)).transpose()
+}
+
+/// Takes the sockets for clients out of `bound`, and opens the optional ports.
+fn listeners(
+    settings: &Settings,
+    bound: &mut BoundSockets,
+    certificates: Option<&Arc<Certificates>>,
+) -> Result<Vec<Listener>, ExitError> {
+    let ports = [&mut bound.client, &mut bound.cluster, &mut bound.secure, &mut bound.memcached].map(std::mem::take);
+    let optional = optional_listeners(settings, &bound.addresses, certificates)?;
+    Ok(client_listeners(ports, certificates).into_iter().chain(bound.unix.take()).chain(optional).collect())
 }
 
 /// The listeners of the client, cluster, TLS and memcached ports.
@@ -359,15 +379,17 @@ struct Links {
 
 #[expect(clippy::too_many_arguments, reason = "the parts of a node before it is one")]
 fn start_cluster(
-    settings: &Arc<Settings>,
+    node: &WaitingNode,
     join: Vec<HostPort>,
     links: Links,
     advertised: &AdvertisedAddresses,
     data_dir: DataDir,
     listeners: Vec<StdListener>,
     cores: &Cores,
-    waiting: Arc<Waiting>,
+    redis_files: RedisFiles,
 ) -> impl Future<Output = Result<Arc<ClusterNode>, String>> + use<> {
+    let (settings, waiting) = (&node.settings, Arc::clone(&node.waiting));
+    let before_founding = Some(first_load::step(redis_files, Arc::clone(settings), Arc::clone(&waiting)));
     let partitions = settings.number(setting!("partitions")) as u16;
     let replicas = settings.number(setting!("replicas")) as u8;
     let limit = settings.live().maxmemory();
@@ -397,6 +419,7 @@ fn start_cluster(
             zone,
             secret: links.secret,
             initial_settings: initial_settings(&settings)?,
+            before_founding,
             settings,
             certificates: links.certificates,
             log,

@@ -117,6 +117,7 @@ async fn finish(
     if let Some(log) = node.cluster.replicas().wal().cloned() {
         let _ = tokio::task::spawn_blocking(move || log.finish()).await;
     }
+    super::untouched::keep(node);
     tracing::info!("bye");
     Ok(())
 }

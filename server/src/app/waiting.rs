@@ -26,7 +26,7 @@ use larder_base::users::Users;
 use larder_cluster::Waiting;
 use larder_cluster::routing::routes::Routes;
 use larder_commands::server::acl;
-use larder_config::{Settings, setting};
+use larder_config::Settings;
 use larder_dispatch::{Dispatcher, Unlimited};
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::Client;
@@ -39,7 +39,7 @@ use larder_engine::node::{
 use larder_frontend::net::{Cores, Listener, Server};
 use larder_keyspace::HashSeed;
 use larder_replication::partition::{Partition, PartitionTable, Role};
-use larder_telemetry::{Stats, set_level};
+use larder_telemetry::Stats;
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
@@ -179,7 +179,7 @@ impl NodePort for WaitingNode {
 
     /// The complete node applies the other settings when it starts.
     fn settings_changed(&self) {
-        set_level(&self.settings.get(setting!("loglevel")));
+        super::serve::apply_log_settings(&self.settings);
     }
 
     fn reload_certificates(&self) -> Result<(), String> {
@@ -204,7 +204,9 @@ impl NodePort for WaitingNode {
 
     fn is_loading(&self) -> bool {
         // With a majority, only its own files are still in the way.
-        self.waiting.loading.now().is_some() || self.has_data && self.waiting.has_majority()
+        self.waiting.loading.now().is_some()
+            || self.waiting.has_first_load()
+            || self.has_data && self.waiting.has_majority()
     }
 
     fn readiness(&self) -> Result<(), String> {

@@ -3,6 +3,7 @@
 use super::node::Node;
 use super::replicaof::ReplicaOf;
 use super::sync_sender::SyncSender;
+use super::untouched::Baseline;
 use super::waiting::WaitingNode;
 use super::{activity, key_sizes, sampler, unlock};
 use bytes::Bytes;
@@ -36,6 +37,7 @@ pub(super) fn new_node(
     cluster: Arc<ClusterNode>,
     cores: &Cores,
     unloaded: Arc<UnloadedData>,
+    baseline: Option<Baseline>,
 ) -> Arc<Node> {
     let maintenance = Maintenance::new(
         Arc::clone(cluster.routes().partitions()),
@@ -64,7 +66,8 @@ pub(super) fn new_node(
         activity: Default::default(),
         replica: ReplicaOf::default(),
         sending: SyncSender::default(),
-        startup_load: StartupLoad::new(waiting.has_data),
+        startup_load: StartupLoad::new(waiting.has_data || waiting.waiting.has_first_load()),
+        baseline,
         unloaded,
         measured_indexes: Default::default(),
         certificates: waiting.certificates.clone(),

@@ -5,6 +5,7 @@
 //! from here.
 
 pub mod moved_keys;
+pub mod redis_files;
 pub mod unloaded;
 
 use crate::rpc::addresses::PeerLinks;

@@ -1,6 +1,7 @@
 //! Finds data on a node's disk or in its memory that is not served. The node leaves it untouched, and reports it in the
 //! log and in `larder status`, with the command that loads it.
 
+use super::redis_files::{RedisFiles, has_content, loaded_into};
 use larder_base::clock;
 use larder_base::text::shown;
 use larder_base::topology::HostPort;
@@ -24,8 +25,7 @@ pub const DEFAULT_DIRECTORY: &str = "larder-data-";
 
 pub struct UnloadedData {
     data_dir: PathBuf,
-    /// Where Redis would have its files with the same settings.
-    redis_files: BTreeSet<PathBuf>,
+    redis_files: RedisFiles,
     /// The default data directories that have been unused since this start began a new one, which the operator may not
     /// have chosen: another port, or the `dir` of a `redis.conf`, leads away from the data.
     neighbours: Mutex<BTreeSet<PathBuf>>,
@@ -41,26 +41,20 @@ struct Findings {
 }
 
 impl UnloadedData {
-    /// Runs the first scan. From now on `dbfilename` names the checkpoint, so that a backup script written for Redis
-    /// copies that, and not a dump that Redis has left.
-    pub fn find(settings: &Settings, is_first_start: bool, address: &HostPort) -> Arc<Self> {
+    /// Notes the neighbouring data directories. Nothing is reported before the first [scan](Self::scan), since the
+    /// start may yet load Redis's files.
+    pub fn new(settings: &Settings, redis_files: RedisFiles, is_first_start: bool, address: &HostPort) -> Arc<Self> {
         let data_dir = PathBuf::from(settings.get(setting!("data-dir")));
-        let mut names = vec!["dump.rdb".to_owned(), "appendonly.aof".to_owned(), "appendonlydir".to_owned()];
-        let configured = [setting!("dbfilename"), setting!("appendfilename"), setting!("appenddirname")];
-        names.extend(configured.into_iter().filter_map(|name| settings.text(name)).filter(|name| name != FILE_NAME));
-        settings.record_actual(setting!("dbfilename"), FILE_NAME);
-        let directories = [Some(data_dir.as_path()), settings.redis_directory()];
-        let directories = directories.into_iter().flatten().filter_map(|path| path.canonicalize().ok());
         let may_be_unintended = is_first_start && (!settings.has_data_dir() || settings.has_redis_defaults());
         let parent = std::env::current_dir().ok().filter(|_| may_be_unintended);
         let unloaded = Self {
-            redis_files: directories.flat_map(|path| names.iter().map(move |name| path.join(name))).collect(),
+            redis_files,
             data_dir,
             neighbours: Mutex::new(parent.map(|parent| list(&parent)).unwrap_or_default()),
             address: address.to_string(),
             found: Mutex::default(),
         };
-        unloaded.scan();
+        unloaded.other_default_directories();
         Arc::new(unloaded)
     }
 
@@ -81,7 +75,7 @@ impl UnloadedData {
 
     /// Looks for files, and logs those that are new.
     pub fn scan(&self) {
-        let redis = self.redis_files.iter().filter(|path| has_content(path)).map(|path| self.describe(path));
+        let redis = self.redis_files.present().into_iter().map(|path| self.describe(&path));
         let is_set_aside = |path: &PathBuf| name_of(path).contains(".unread") && has_content(path);
         let set_aside = list(&self.data_dir).into_iter().filter(is_set_aside).map(|path| self.describe(&path));
         let mut files: Vec<String> = redis.chain(self.other_default_directories()).chain(set_aside).collect();
@@ -111,6 +105,12 @@ impl UnloadedData {
 
     fn describe(&self, path: &Path) -> String {
         let (file, address) = (shown(path), &self.address);
+        if let Some(data_dir) = loaded_into(path) {
+            return format!(
+                "{file} is not updated any more, since its data went to {data_dir} at a first start. A backup script \
+                 that copies it saves old data: use `larder backup`. Move it away to end this warning"
+            );
+        }
         let name = name_of(path);
         let advice = if is_checkpoint(path) {
             format!("`larder restore {file} --node {address}` loads this checkpoint")
@@ -157,13 +157,6 @@ fn name_of(path: &Path) -> String {
 /// The entries of a directory, sorted.
 fn list(directory: &Path) -> BTreeSet<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
-}
-
-fn has_content(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|found| match found.is_dir() {
-        true => fs::read_dir(path).map_or(true, |mut entries| entries.next().is_some()),
-        false => found.len() > 0,
-    })
 }
 
 /// Whether a process has locked the file. Trying the lock instead could make a node fail that is just starting there.

@@ -53,6 +53,8 @@ pub struct Waiting {
     stage: Mutex<Stage>,
     /// Progress of the recovery that a single node runs before it serves.
     pub loading: Arc<CheckpointLoadProgress>,
+    /// How far the load of Redis's files is, once it has begun.
+    first_load: Mutex<Option<String>>,
     /// The nodes that have refused this one's cluster secret or certificate since its start, with their answers.
     pub(crate) refusals: Mutex<Vec<String>>,
     /// When this node stops waiting for them.
@@ -95,8 +97,20 @@ impl Waiting {
         }
     }
 
+    pub fn set_first_load(&self, progress: String) {
+        *self.first_load.lock() = Some(progress);
+    }
+
+    /// Whether this start loads Redis's files, or has done so.
+    pub fn has_first_load(&self) -> bool {
+        self.first_load.lock().is_some()
+    }
+
     /// What the node waits for, in words.
     pub fn reason(&self) -> String {
+        if let Some(progress) = self.first_load.lock().clone() {
+            return progress;
+        }
         if let Some(Loading { total_bytes, loaded_bytes, .. }) = self.loading.now() {
             let percent = (loaded_bytes * 100).checked_div(total_bytes).unwrap_or(0).min(100);
             return format!("it is replaying the write-ahead log: {percent} %");
@@ -173,7 +187,8 @@ impl Waiting {
         let mut last_logged: Option<(Instant, String)> = None;
         loop {
             clock::next_timer_tick(Duration::from_secs(1)).await;
-            if begun.elapsed() < QUIET_PERIOD {
+            // A first load logs its own progress.
+            if begun.elapsed() < QUIET_PERIOD || self.has_first_load() {
                 continue;
             }
             let reason = self.reason();

@@ -48,6 +48,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
+/// Prepares the data directory of a node that is about to found a cluster. The error says why it must not.
+pub type BeforeFounding = Box<dyn FnOnce() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
 pub struct ClusterConfig {
     /// The data directory, locked.
     pub data_dir: DataDir,
@@ -72,6 +75,7 @@ pub struct ClusterConfig {
     pub settings: Arc<larder_config::Settings>,
     /// Cluster-wide settings, if this node founds a cluster.
     pub initial_settings: larder_config::Values,
+    pub before_founding: Option<BeforeFounding>,
     /// The sync mode of the write-ahead log; `None` if there is no WAL.
     pub log: Option<SyncMode>,
     /// Memory of the machine; 0 if that is not known.

@@ -132,6 +132,9 @@ impl Startup {
         }
         let mut starting = Self { config, registration, peers, has_older_files: false };
         let (origin, membership) = starting.find_cluster(identity.membership).await?;
+        if let Some(prepare) = starting.config.before_founding.take().filter(|_| origin == StartKind::Founder) {
+            prepare().await.map_err(ClusterError::FirstLoad)?;
+        }
         who.cluster = hex::encode(&membership.cluster);
         who.no = membership.no;
         starting.peers.set_me(who);

@@ -77,6 +77,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         "BYTES",
         "Maximum size of an argument, and of a string built by APPEND and similar commands",
     ),
+    setting(
+        "client-query-buffer-limit",
+        Kind::Bytes(1024 * 1024, i64::MAX as u64),
+        "1073741824",
+        Shared,
+        "BYTES",
+        "Maximum size of a command (1 GiB at most); a client that sends a longer one is disconnected",
+    ),
     Setting {
         merge: Some(merge_limits),
         ..setting(

@@ -99,4 +99,12 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Log level: debug, verbose, notice, warning or nothing",
     ),
     setting("log-format", Kind::OneOf(&["text", "json"]), "text", Start, "FORMAT", "Log format: text or json"),
+    setting(
+        "hide-user-data-from-log",
+        Kind::YesNo,
+        "no",
+        Runtime,
+        "yes|no",
+        "Keep keys and values out of the log, except for what scripts log themselves",
+    ),
 ];

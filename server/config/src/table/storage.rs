@@ -1,6 +1,6 @@
 //! Persistence: the data directory, checkpoints and the write-ahead log.
 
-use crate::setting::Change::{Restart, Runtime, Start};
+use crate::setting::Change::{Restart, Runtime, Shared, Start};
 use crate::setting::{Kind, Setting, also, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -23,6 +23,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         Runtime,
         "\"SECONDS CHANGES ...\"",
         "Write a checkpoint after SECONDS if there were at least CHANGES changes, and at shutdown; \"\": never",
+    ),
+    setting(
+        "stop-writes-on-bgsave-error",
+        Kind::YesNo,
+        "no",
+        Shared,
+        "yes|no",
+        "Refuse writes with MISCONF while most replicas of their partition have save points and fail to write a \
+         checkpoint",
     ),
     setting(
         "appendonly",
@@ -57,5 +66,22 @@ pub(super) const SETTINGS: &[Setting] = &[
         Runtime,
         "BYTES",
         "Minimum size of the write-ahead log before its growth triggers a checkpoint",
+    ),
+    setting("dbfilename", Kind::Text, "dump.rdb", Start, "NAME", "RDB file of Redis that a first start loads"),
+    setting(
+        "appenddirname",
+        Kind::Text,
+        "appendonlydir",
+        Start,
+        "NAME",
+        "Directory with the AOF of Redis that a first start loads with appendonly yes",
+    ),
+    setting(
+        "appendfilename",
+        Kind::Text,
+        "appendonly.aof",
+        Start,
+        "NAME",
+        "Name of that AOF; before Redis 7, of its only file",
     ),
 ];

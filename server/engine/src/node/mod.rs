@@ -37,7 +37,7 @@ pub use replication::{ExternalReplication, FollowState, ReplicationSource, SentK
 pub use stats::{DatabaseMemory, KeyspaceStats, MemoryStats, NodeStats, SlotKeys, SlotSize};
 pub use status::{
     ClusterStatus, Load, Move, NodeReport, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
-    SlowCause, SlowNode,
+    SlowCause, SlowNode, Untouched,
 };
 
 use crate::exec::budget;

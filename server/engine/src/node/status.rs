@@ -60,6 +60,17 @@ pub struct ClusterStatus {
     pub losses: u64,
     /// `None` with a write-ahead log, and while a node does not report its checkpoint.
     pub recovery_point: Option<RecoveryPoint>,
+    pub untouched: Option<Untouched>,
+}
+
+/// How a node began that knows of no change by a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Untouched {
+    /// It founded the cluster from Redis's files.
+    Loaded,
+    /// It had no data.
+    Empty,
 }
 
 /// The verdict on a node that keeps answering later than the others.
@@ -137,6 +148,9 @@ pub struct NodeReport {
     /// Why its last checkpoint has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint_failure: Option<String>,
+    /// Whether that failure counts for `stop-writes-on-bgsave-error`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stops_writes: bool,
     /// Data on its disk that is not loaded, each with instructions for loading it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unloaded: Vec<String>,

@@ -133,7 +133,7 @@ pub(super) fn admits_again(state: &GateState<'_>, entry: &CommandEntry, args: Ar
         && (!writes
             || args.span_bytes() < LARGE_BYTES as usize
                 && (entry.spec.pads_to.is_none() || !memory.limits_databases())
-                && matches!(memory.durability(), Durability { is_disk_full: false, followers: 0 }))
+                && matches!(memory.durability(), Durability { is_disk_full: false, followers: 0, has_unsaved: false }))
         && (!entry.has(Flags::DENYOOM) || memory.has_memory() && memory.has_memory_in(state.session.database))
 }
 
@@ -376,7 +376,8 @@ fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
     Ok(first.map_or(Keys::None, Keys::OnePartition))
 }
 
-/// Refuses writes while the disk has no space for the write-ahead log, or a partition has too few replicas.
+/// Refuses writes while the disk has no space for the write-ahead log, or a partition has too few replicas, or those
+/// fail to save.
 fn durability(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let entry = candidate.entry;
     // Scripts may write, too. The changes of one would wait for space on the disk, and block everything behind them.
@@ -388,7 +389,21 @@ fn durability(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
     if needs.followers > 0 && lacks_followers(state, candidate.keys, needs.followers) {
         return Err(Rejection::TooFewReplicas);
     }
+    if needs.has_unsaved && may_write_unsaved(state, candidate) {
+        return Err(Rejection::Unsaved);
+    }
     if needs.is_disk_full { Err(Rejection::DiskFull) } else { Ok(()) }
+}
+
+/// Whether a command may write to a partition that fails to save, given that there is one.
+#[cold]
+fn may_write_unsaved(state: &GateState<'_>, candidate: &Candidate<'_>) -> bool {
+    match candidate.keys {
+        Keys::OnePartition(place) if !candidate.spans && !candidate.entry.spec.runs_scripts => {
+            state.dispatcher.memory.is_unsaved(place.partition)
+        }
+        _ => true,
+    }
 }
 
 /// Whether a partition that a command may write to has fewer than `wanted` followers. The leader of a Raft group checks

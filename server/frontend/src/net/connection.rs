@@ -32,7 +32,7 @@ const LINGER_BYTES_MAX: usize = 1024 * 1024;
 /// Time limit for discarding that input.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// Longest command (Redis: `client-query-buffer-limit`).
+/// Longest command, whatever `client-query-buffer-limit` says.
 const COMMAND_BYTES_MAX: u32 = 1 << 30;
 /// Approximate size of one write of pub/sub messages. The subscriber's commands run between the writes.
 const MESSAGE_BYTES_AT_ONCE: usize = 64 * 1024;
@@ -332,7 +332,8 @@ impl Connection {
         self.connection_io.authenticated = authenticated;
         let bulk_bytes_max = self.node.settings().live().bulk_bytes_max();
         let bulk_bytes_max = u32::try_from(bulk_bytes_max).unwrap_or(u32::MAX).min(COMMAND_BYTES_MAX);
-        let command_bytes_max = if authenticated { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_COMMAND_BYTES_MAX };
+        let configured = self.node.settings().live().command_bytes_max().min(COMMAND_BYTES_MAX.into()) as u32;
+        let command_bytes_max = if authenticated { configured } else { UNAUTHENTICATED_COMMAND_BYTES_MAX };
         let inline_bytes_max = Limits::default().inline_bytes_max.min(command_bytes_max);
         self.decoder.set_limits(Limits { bulk_bytes_max, command_bytes_max, inline_bytes_max, ..Limits::default() });
         // Before authentication commands are decoded one by one: AUTH lifts the limits for those behind it.

@@ -42,6 +42,7 @@ mod table;
 pub(crate) mod testing;
 mod tracked_requests;
 pub(crate) mod truncated;
+pub mod unsaved;
 pub(crate) mod waiters;
 
 pub use contention::Contention;

@@ -21,6 +21,7 @@ use super::certificates::CertificateFiles;
 use super::replicaof::ReplicaOf;
 use super::stop::{self, StopSwitch};
 use super::sync_sender::SyncSender;
+use super::untouched::Baseline;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
@@ -29,7 +30,7 @@ use larder_cluster::disks::unloaded::UnloadedData;
 use larder_cluster::node::ClusterNode;
 use larder_cluster::node::checkpointer::Checkpointer;
 use larder_cluster::node::startup_load::StartupLoad;
-use larder_config::{Settings, setting};
+use larder_config::Settings;
 use larder_dispatch::Dispatcher;
 use larder_engine::client::Client;
 use larder_engine::node::{
@@ -37,7 +38,7 @@ use larder_engine::node::{
 };
 use larder_replication::partition::Partition;
 use larder_replication::partition::maintenance::Maintenance;
-use larder_telemetry::{Stats, set_level};
+use larder_telemetry::Stats;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio::runtime::Handle;
@@ -67,6 +68,8 @@ pub(super) struct Node {
     pub sending: SyncSender,
     pub startup_load: StartupLoad,
     pub unloaded: Arc<UnloadedData>,
+    /// What the node had when it began to count changes, if it knows that no client had made any.
+    pub baseline: Option<Baseline>,
     pub measured_indexes: index_usage::MeasuredIndexes,
     /// The TLS certificates, if any.
     pub certificates: CertificateFiles,
@@ -119,7 +122,7 @@ impl NodePort for Node {
 
     fn settings_changed(&self) {
         activity::settings_changed(self);
-        set_level(&self.settings.get(setting!("loglevel")));
+        super::serve::apply_log_settings(&self.settings);
         self.apply_memory_settings();
         self.apply_limits();
         self.apply_observers();

@@ -37,7 +37,11 @@ impl Node {
                     .to_owned(),
             );
         }
-        replicas.retention.failure().map(|reason| format!("its last checkpoint could not be saved: {reason}"))
+        let effect = match self.cluster.budget().unsaved.has_any() {
+            true => ", and writes get MISCONF (stop-writes-on-bgsave-error)",
+            false => "",
+        };
+        replicas.retention.failure().map(|reason| format!("its last checkpoint could not be saved{effect}: {reason}"))
     }
 
     /// Why `min-replicas-to-write` makes this node refuse writes, if it does.
@@ -140,6 +144,7 @@ impl Node {
             follows,
             trouble,
             checkpoint_failure: self.cluster.replicas().retention.failure(),
+            stops_writes: self.checkpointer.stops_writes(),
             unloaded,
             hidden_database,
             needs_replica_role: self.clients.sentinel.has_role_reader.load(std::sync::atomic::Ordering::Relaxed)
@@ -217,6 +222,7 @@ impl Node {
             cordoned: state.nodes.values().filter(|node| node.cordoned).map(|node| node.no.0).collect(),
             replicas: state.cluster.as_ref().map_or(0, |cluster| cluster.settings.replicas),
             settings,
+            untouched: crate::app::untouched::evidence(self),
             losses: state.unacknowledged_losses(),
             recovery_point: recovery_point.filter(|_| self.cluster.replicas().wal().is_none()),
         }

@@ -27,6 +27,7 @@ mod spool;
 mod status;
 pub mod survey;
 mod target;
+mod untouched;
 mod writes;
 
 pub use evictions::Evictions;
@@ -37,3 +38,4 @@ pub use release::ReleaseSummary;
 pub use sample::{Sample, SampledKey};
 pub use status::{Phase, Status};
 pub use target::{ImportStats, LoadProgress, Target};
+pub use untouched::holds_only_first_load;

@@ -14,6 +14,7 @@ use crate::indexes::{self, Indexes};
 use crate::{Outcome, failed, unreachable};
 use bytes::Bytes;
 use larder_base::clock;
+use larder_base::logging::user_data;
 use larder_client::{Connection, Error, Value};
 use larder_rdb::file::{FileItem, FileValue};
 use larder_rdb::module_aux::ModuleData;
@@ -359,7 +360,7 @@ impl Target {
 
     fn refuse(&mut self, key: &[u8], reason: &str) {
         self.stats.failed += 1;
-        self.name(reason.to_owned(), format!("{}: {reason}", key.escape_ascii()));
+        self.name(reason.to_owned(), format!("{}: {reason}", user_data(key.escape_ascii())));
     }
 
     /// Reports the first refusals of each kind, so that a frequent kind does not hide another.
@@ -436,9 +437,10 @@ impl Target {
 
 impl Target {
     fn refuse_write(&mut self, write: &[Bytes], reason: &str) -> String {
-        let words: Vec<_> = write.iter().take(2).map(|word| word.escape_ascii().to_string()).collect();
-        let refused = format!("{}: {reason}", words.join(" "));
-        self.name(words[0].to_ascii_uppercase(), refused.clone());
+        let command = write[0].escape_ascii().to_string();
+        let key = write.get(1).map(|key| format!(" {}", user_data(key.escape_ascii()))).unwrap_or_default();
+        let refused = format!("{command}{key}: {reason}");
+        self.name(command.to_ascii_uppercase(), refused.clone());
         refused
     }
 }

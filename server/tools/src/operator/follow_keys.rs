@@ -9,7 +9,7 @@ use crate::endpoint::markers::LEASE_KEY;
 use crate::endpoint::model::{Key, Read, Scope, Store};
 use crate::endpoint::origin::Origin;
 use crate::endpoint::wire::ChangeFeed;
-use crate::import::{Evictions, ImportStats};
+use crate::import::{Evictions, ImportStats, holds_only_first_load};
 use crate::mirror::copier::check_echo;
 use crate::mirror::notifications::{NotificationFeed, REQUIREMENT};
 use crate::{Outcome, failed, report_warning, say};
@@ -21,7 +21,8 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, e
     let mut stats = ImportStats::default();
     let preparing = async {
         let mut source = Endpoint::connect(origin.clone()).await?;
-        let claim = mirror::claim_of(&mut source, Scope::default(), matches).await?;
+        let mut claim = mirror::claim_of(&mut source, Scope::default(), matches).await?;
+        claim.replace |= holds_only_first_load(&remote.server()).await;
         if let [Read::Unreadable(reason)] = &source.read(&[Key::new(0, LEASE_KEY.as_bytes())]).await?[..] {
             return Err(failed(format!(
                 "{source} must permit MULTI, EXEC, DUMP and reading TTLs on all keys: {reason}"

@@ -8,7 +8,8 @@ use crate::endpoint::model::{Attributes, Item, Key, Read, Scope, Store};
 use crate::endpoint::origin::Origin;
 use crate::endpoint::server::Server;
 use crate::import::{
-    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, ReleaseSummary, Sample, Target, survey,
+    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, ReleaseSummary, Sample, Target, holds_only_first_load,
+    survey,
 };
 use crate::replies::retry;
 use crate::{ExitError, Outcome, failed, misconfigured, report_warning, say};
@@ -53,6 +54,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if matches.contains_id("master-name") && !is_url {
         return Err(misconfigured("--master-name needs a Sentinel: redis://HOST:PORT"));
     }
+    let replace = replace || follow && holds_only_first_load(&remote.server()).await;
     let target = Target::connect(remote.server(), replace, report_warning).await;
     let mut target = target.map_err(|error| remote.explain(error))?;
     if matches.get_flag("finish") {
@@ -120,6 +122,32 @@ async fn from_files(
         Ok(Findings { compared: if_compared(compared), ..Findings::default() })
     };
     Signals::new()?.interrupt(storing, INTERRUPTED).await
+}
+
+/// Imports files into an empty node that nobody else uses, as a node does at its first start. Returns the number of
+/// keys.
+///
+/// # Errors
+/// Whenever `larder import` would fail.
+pub async fn load_files(
+    server: &Server,
+    path: &Path,
+    report_warning: fn(String),
+    on_progress: impl Fn(LoadProgress),
+) -> Result<u64, ExitError> {
+    let files = Files::check(path, report_warning).await?;
+    let mut target = Target::connect(server.clone(), false, report_warning).await.map_err(failed)?;
+    target.use_large_batches();
+    let (evictions, hold) = (Evictions::watch(&mut target).await, Arc::new(Hold::new(server.clone())));
+    if files.commands > 0 {
+        hold.begin(&mut target.connection).await;
+        target.hold = Some(Arc::clone(&hold));
+    }
+    files.store(&mut target, on_progress).await?;
+    hold.release(|_| {}).await?;
+    target.stats.notes().for_each(report_warning);
+    verdict(&target.stats, &Findings { evicted: evictions.count().await, ..Findings::default() })?;
+    Ok(Endpoint::direct(server.clone()).await?.key_count(&Scope::default()).await?)
 }
 
 /// Replays an AOF. A later command may renew any key, so expiry times count only at the end.
@@ -224,6 +252,13 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
     if let Some(differences) = compared.and_then(Comparison::differences) {
         report_warning(format!("{differences}. Was anything written meanwhile, or here before, or evicted?"));
     }
+    verdict(stats, found)
+}
+
+/// Fails, with all reasons, unless everything has arrived.
+fn verdict(stats: &ImportStats, found: &Findings) -> Outcome {
+    let Findings { missing, evicted, .. } = *found;
+    let ImportStats { existed, libraries_existed, libraries_failed, failed: lost, refused, .. } = *stats;
     let mut reasons = Vec::new();
     if existed > 0 {
         reasons.push(format!("keys that exist already, and stay as they are: {existed}. --replace replaces them"));

@@ -25,6 +25,8 @@ mod standby;
 mod tls;
 pub mod url;
 
+pub use import::load_files;
+
 use crate::endpoint::server::Server;
 use crate::{ExitError, Failure, Outcome, failed, misconfigured, say, unreachable};
 use clap::ArgMatches;

@@ -3,6 +3,7 @@
 use super::signals::Signals;
 use super::{Progress, Remote};
 use crate::backup::{Archive, ClusterClient, Existing, check_indexes, check_target, count_missing, load};
+use crate::import::holds_only_first_load;
 use crate::{ExitError, Outcome, failed, indexes, say};
 use clap::ArgMatches;
 use larder_base::text::shown;
@@ -20,11 +21,6 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
 
 async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress) -> Outcome {
     let path = Path::new(matches.get_one::<String>("FILE").map_or("", String::as_str));
-    let existing = match (matches.get_flag("flush"), matches.get_flag("merge")) {
-        (true, _) => Existing::Flush,
-        (_, true) => Existing::Merge,
-        _ => Existing::Refuse,
-    };
     let unchanged = |error: ExitError| error.context("nothing was changed");
     let incomplete = |error: ExitError| error.context("the restore is incomplete");
 
@@ -35,6 +31,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     }
     let status = remote.status().await.map_err(unchanged)?;
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await.map_err(unchanged)?;
+    let existing = existing(remote, matches).await;
     check_indexes(&mut client, &archive, existing).await.map_err(unchanged)?;
     check_target(&mut client, &archive, existing).await.map_err(unchanged)?;
     let keeps_access = matches.get_flag("keep-access");
@@ -87,6 +84,20 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         )),
     }
     Ok(())
+}
+
+/// What becomes of the data that the cluster has.
+async fn existing(remote: &Remote, matches: &ArgMatches) -> Existing {
+    if matches.get_flag("flush") {
+        Existing::Flush
+    } else if matches.get_flag("merge") {
+        Existing::Merge
+    } else if holds_only_first_load(&remote.server()).await {
+        note("the cluster holds only what it loaded from Redis's files at its first start: the backup replaces that");
+        Existing::Flush
+    } else {
+        Existing::Refuse
+    }
 }
 
 /// Stores indexes, functions and keys, and checks that all have stayed. Returns how many keys had expired.

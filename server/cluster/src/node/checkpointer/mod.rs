@@ -12,6 +12,7 @@ use coordination::PendingCut;
 use futures::future::join_all;
 use larder_base::clock::{self, UnixMs};
 use larder_base::disk;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_config::{SavePoints, Settings, setting};
 use larder_engine::flush_counter::{flushes, until_flushed};
@@ -20,6 +21,7 @@ use larder_persist::checkpoint::{CheckpointError, CheckpointFile, CheckpointWrit
 use larder_persist::wal::{SyncMode, segments};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -267,6 +269,29 @@ impl Checkpointer {
             state.changes = before;
             state.flushes_saved = state.flushes_begun;
         }
+        drop(state);
+        self.update_write_stop();
+    }
+
+    /// Whether this node's last checkpoint has failed, and that counts for `stop-writes-on-bgsave-error`. As in Redis,
+    /// it does only with save points.
+    pub fn stops_writes(&self) -> bool {
+        self.heeds_failures() && !self.save_points().is_empty() && self.state.lock().stats.has_failed
+    }
+
+    fn heeds_failures(&self) -> bool {
+        self.settings.live().level() >= FeatureLevel::SAFETY_SETTINGS
+            && self.settings.get(setting!("stop-writes-on-bgsave-error")) == "yes"
+    }
+
+    /// Works out which partitions take no writes, from this node's state and the last reports of the others.
+    fn update_write_stop(&self) {
+        let (me, mut failing) = (self.cluster.no(), BTreeSet::new());
+        if self.heeds_failures() {
+            let others = self.cluster.all_stats().into_iter().filter(|(no, it)| *no != me && it.report.stops_writes);
+            failing.extend(others.map(|(no, _)| no).chain(self.stops_writes().then_some(me)));
+        }
+        self.cluster.budget().unsaved.set(&self.cluster.routes().topology().owners, &failing);
     }
 
     /// Whether the node writes a checkpoint at shutdown by default.
@@ -343,11 +368,14 @@ impl Checkpointer {
                     false
                 }
             };
+            self.update_write_stop();
             let (points, stats, now) = (self.save_points(), self.stats(), clock::unix_ms());
             let seconds = |since_ms: UnixMs| now.saturating_sub(since_ms) / 1000;
             let may_try = !stats.has_failed || seconds(self.state.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
             let is_flushed = !points.is_empty() && self.lacks_flush();
-            let is_due = points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()));
+            // While writes are stopped, no further change brings a save point closer.
+            let is_due = points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()))
+                || self.stops_writes();
             let request = retention.request();
             if !may_try || !(is_flushed || is_due || request.is_some() || self.wal_needs_checkpoint(&stats, is_awaited))
             {
@@ -398,8 +426,10 @@ impl Checkpointer {
         }
     }
 
-    /// Applies `appendfsync`, and notifies the replicas whether a checkpoint is written at shutdown.
+    /// Applies `appendfsync` and `stop-writes-on-bgsave-error`, and notifies the replicas whether a checkpoint is
+    /// written at shutdown.
     pub fn apply_settings(&self) {
+        self.update_write_stop();
         self.cluster.replicas().set_checkpoints_at_stop(self.is_on());
         if let Some(log) = self.cluster.replicas().wal() {
             log.set_mode(SyncMode::parse(&self.settings.get(setting!("appendfsync"))));

@@ -14,7 +14,7 @@ use larder_engine::node::mirrors::MirrorStatus;
 use larder_engine::node::plan::{replicas as counted, size, when};
 use larder_engine::node::{
     ClusterStatus, DatabaseMemory, Load, Move, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
-    SlowNode, Workload, state_word,
+    SlowNode, Untouched, Workload, state_word,
 };
 use larder_protocol::SLOTS;
 use larder_telemetry::{KeyName, SeveralSlotsReport};
@@ -111,6 +111,9 @@ pub struct Status {
     /// Missing with a write-ahead log, and while a node does not report its checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<RecoveryPoint>,
+    /// How the node that answers began, as long as it knows of no change by a client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub untouched: Option<Untouched>,
 }
 
 /// The commands of the last day that needed keys of several slots.
@@ -297,6 +300,7 @@ impl Status {
             settings: cluster.settings,
             losses: cluster.losses,
             recovery_point: cluster.recovery_point,
+            untouched: cluster.untouched,
         }
     }
 

@@ -5,6 +5,7 @@ mod set;
 use super::{SERVER, acl};
 use crate::{help, tips};
 use futures::FutureExt;
+use larder_base::topology::Topology;
 use larder_config::SETTINGS;
 use larder_engine::client::PortKind;
 use larder_engine::flow::Flow;
@@ -15,6 +16,11 @@ use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::Arc;
 
 const ADMIN: Flags = Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE);
+
+/// The setting by which a backup script finds the file to copy.
+const CHECKPOINT_NAME: &str = "dbfilename";
+const PARTIAL_CHECKPOINT: &str = "ERR this node saves only a part of the cluster's keys, so a copy of its file is no \
+    backup: use `larder backup`, or redis-cli --rdb";
 
 pub static CONFIG: CommandSpec = CommandSpec {
     name: "config",
@@ -33,7 +39,7 @@ static GET: CommandSpec = CommandSpec {
     usage: "parameter ...",
     summary: "Get settings by name or pattern.",
     complexity: "O(N), N settings",
-    differs: "Redis's settings that apply here, and Larder's own.",
+    differs: "Redis's settings that apply here, and Larder's own. Asking for `dbfilename` fails at a node that saves only a part of the keys.",
     handler: Handler::Connection(&OnConnection(get)),
     ..SERVER
 };
@@ -97,7 +103,16 @@ fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
         let names = setting.names().filter_map(&shown);
         names.map(move |shown| (index, setting, shown))
     });
-    let found: Vec<_> = found.filter(|(index, ..)| !context.node.settings().is_hidden(*index)).collect();
+    let mut found: Vec<_> = found.filter(|(index, ..)| !context.node.settings().is_hidden(*index)).collect();
+    if let Some(at) = found.iter().position(|(_, setting, _)| setting.name == CHECKPOINT_NAME)
+        && !saves_all_keys(&context.node.topology())
+    {
+        // Tools that list settings by a pattern must go on working.
+        if lowercase.iter().any(|pattern| pattern == CHECKPOINT_NAME.as_bytes()) {
+            return Err(CommandError::text(PARTIAL_CHECKPOINT));
+        }
+        found.remove(at);
+    }
     reply.map_header(found.len());
     for (index, setting, shown) in found {
         reply.bulk(shown);
@@ -109,6 +124,11 @@ fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
         reply.bulk(value.as_bytes());
     }
     Ok(Flow::Done)
+}
+
+/// Whether the checkpoint of this node has every partition.
+fn saves_all_keys(topology: &Topology) -> bool {
+    topology.owners.iter().all(|owners| owners.replicas.contains(&topology.me))
 }
 
 fn reset_stat(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {

@@ -20,6 +20,7 @@ use super::wait::VictimSearch;
 use crate::partition::PartitionTable;
 use crate::partition::maintenance::compression::SHORT_FROM;
 use crate::partition::min_replicas::MinReplicas;
+use crate::partition::unsaved::UnsavedPartitions;
 use larder_keyspace::compression::Compressor;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -84,6 +85,7 @@ pub struct MemoryBudget {
     logs_alone: AtomicBool,
     /// The followers that writes require.
     pub min_replicas: MinReplicas,
+    pub unsaved: UnsavedPartitions,
     pub headroom: super::address_space::Headroom,
 }
 
