@@ -3,6 +3,7 @@
 
 mod completeness;
 mod files;
+mod first_start;
 mod indexes;
 mod modules;
 mod topologies;

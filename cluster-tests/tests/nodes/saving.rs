@@ -274,3 +274,46 @@ fn an_older_file_never_wins_and_a_damaged_one_is_not_needed() {
     start_all(&mut cluster, &[0, 2, 1]);
     all_are(&cluster, "newest");
 }
+
+#[test]
+fn the_file_of_a_backup_script_is_named_only_while_it_has_all_keys() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    assert_eq!(cluster[2].ask("CONFIG GET dbfilename").elements()[1].text(), "items.saved");
+    cluster.add();
+    cluster.wait_ready();
+    cluster.wait_balanced();
+    for node in 0..4 {
+        cluster[node].wait_for(View::Reply("CONFIG GET dir dbfilename"), "larder backup");
+        let listed = cluster[node].say("CONFIG GET d*");
+        assert!(listed.contains("databases") && !listed.contains("dbfilename"), "{listed}");
+    }
+    assert_eq!(cluster[3].say("SAVE"), "OK");
+}
+
+#[test]
+fn writes_stop_on_request_while_most_replicas_fail_to_save() {
+    let cluster = Cluster::start(3, FLAGS);
+    let in_the_way: Vec<_> = (0..2).map(|node| cluster[node].data_dir().join("items.saved.new")).collect();
+    in_the_way.iter().for_each(|path| fs::create_dir(path).unwrap());
+    assert!(cluster[0].say("SAVE").starts_with("ERR"));
+    assert_eq!(cluster[0].say("SET key value"), "OK", "by default writes go on");
+    assert_eq!(cluster[0].say("CONFIG SET stop-writes-on-bgsave-error yes"), "OK");
+    for node in 0..3 {
+        cluster[node].wait_for(View::Reply("SET key value"), "MISCONF");
+        assert_eq!(cluster[node].say("GET key"), "value");
+    }
+    // The node tries again by itself, and one failing replica of three stops nothing.
+    fs::remove_dir(&in_the_way[1]).unwrap();
+    (0..3).for_each(|node| _ = cluster[node].wait_for(View::Reply("SET key other"), "OK"));
+}
+
+#[test]
+fn a_single_node_stops_writes_at_once_and_only_with_save_points() {
+    let cluster = Cluster::start(1, &["--save", "86400 1", "--stop-writes-on-bgsave-error", "yes"]);
+    fs::create_dir(cluster[0].data_dir().join("items.saved.new")).unwrap();
+    assert!(cluster[0].say("SAVE").starts_with("ERR"));
+    assert!(cluster[0].say("SET key value").starts_with("MISCONF"));
+    let mut client = cluster[0].connect().unwrap();
+    assert_eq!(client.command(&[b"CONFIG", b"SET", b"save", b""]).unwrap().text(), "OK");
+    ok(&mut client, "SET key value");
+}

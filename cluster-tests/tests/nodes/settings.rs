@@ -9,6 +9,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Each cluster-wide setting with a value other than its default. Where commands can show that the leader goes by it:
 /// these commands, and a part of the last reply.
 const TABLE: &[(&str, &str, &[&str], &str)] = &[
+    ("stop-writes-on-bgsave-error", "yes", &[], ""),
     ("repair-after", "301", &[], ""),
     ("min-replicas-to-write", "1", &[], ""),
     ("min-replicas-max-lag", "77", &[], ""),
@@ -27,6 +28,7 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("pipeline-order", "strict", &[], ""),
     ("timeout", "3600", &[], ""),
     ("proto-max-bulk-len", "1048576", &["SETRANGE k 1048576 x"], "exceeds maximum allowed size"),
+    ("client-query-buffer-limit", "2097152", &[], ""),
     ("client-output-buffer-limit", "normal 0 0 0 slave 268435456 67108864 60 pubsub 1048576 0 0", &[], ""),
     ("tracking-table-max-keys", "77", &[], ""),
     ("search-error-texts", "redis-stack", &["FT.SEARCH missing *"], "missing: no such index"),
@@ -157,4 +159,13 @@ fn without_a_majority_neither_kind_of_setting_changes() {
     assert!(refusal.contains("UNCERTAIN the settings may or may not"), "{refusal}");
     assert_eq!([get(&cluster, 0, "maxclients"), get(&cluster, 0, "timeout")], ["50", "500"]);
     assert_eq!(client.words("CONFIG SET maxclients 70").unwrap().text(), "OK");
+}
+
+#[test]
+fn a_command_above_the_query_buffer_limit_is_refused() {
+    let cluster = Cluster::start(1, &["--client-query-buffer-limit", "1mb"]);
+    let set = |bytes| cluster[0].connect().unwrap().command(&[b"SET", b"key", &vec![b'x'; bytes]]);
+    assert_eq!(set(1_000_000).unwrap().text(), "OK");
+    assert!(set(1_100_000).ok().is_none_or(|reply| reply.shown().contains("too big")));
+    assert_eq!(cluster[0].say("STRLEN key"), "1000000");
 }

@@ -65,7 +65,7 @@ fn a_new_default_directory_names_that_of_another_port_and_the_dump_beside_it() {
     let working = directory.path().join("node");
     fs::create_dir_all(working.join("larder-data-1")).unwrap();
     fs::write(working.join("larder-data-1/items.saved"), "data").unwrap();
-    fs::write(working.join("dump.rdb"), "data").unwrap();
+    fs::write(working.join("dump.rdb"), b"REDIS0009\xff\0\0\0\0\0\0\0\0").unwrap();
     // An empty `--data-dir` stands for the default.
     let place = NodeSite { data: Some("".into()), ..NodeSite::default() };
     let mut node = Node::start("node", directory.path(), NodeOptions { place, ..NodeOptions::default() });
@@ -73,7 +73,7 @@ fn a_new_default_directory_names_that_of_another_port_and_the_dump_beside_it() {
     expect_named(
         &node,
         &node,
-        &["larder-data-1, the data directory of an earlier start", "node/dump.rdb is not loaded"],
+        &["larder-data-1, the data directory of an earlier start", "node/dump.rdb is not updated any more"],
     );
 }
 

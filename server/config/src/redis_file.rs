@@ -287,6 +287,19 @@ fn is_built_in(path: &str) -> bool {
 mod tests {
     use super::*;
     use crate::Settings;
+
+    #[test]
+    fn a_setting_that_promises_safety_takes_effect_or_is_refused() {
+        for line in ["aof-load-truncated no", "aof-timestamp-enabled yes", "stream-idmp-duration 600"] {
+            let error = Settings::from_text(line).unwrap_err().to_string();
+            assert!(error.contains("is possible"), "{line}: {error}");
+        }
+        for line in ["stop-writes-on-bgsave-error yes", "client-query-buffer-limit 2mb", "hide-user-data-from-log yes"]
+        {
+            let read = Directives::read(Path::new("text"), line).unwrap();
+            assert_eq!((read.list.len(), read.left_out.len()), (1, 0), "{line}");
+        }
+    }
     use crate::setting;
 
     const FILE: &str = "# Redis configuration\n\nbind 127.0.0.1 -::1\nport 7001\ndaemonize yes\n  maxmemory 2gb  \n\
