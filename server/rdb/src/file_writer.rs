@@ -2,7 +2,7 @@
 
 use super::file::{AUX, DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
 use super::module::{self, TypeId};
-use super::{Reader, Writer, crc64, valkey};
+use super::{Reader, Writer, crc64, json, valkey};
 use larder_base::disk::{directory_of, rename_durably};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -54,6 +54,9 @@ pub struct FileWriter {
     version: u16,
     /// The names of the module types among its items.
     module_types: BTreeSet<String>,
+    database: u64,
+    /// The databases and keys of the documents that are too deep for Redis, if they are looked for.
+    too_deep: Option<BTreeSet<(u64, Vec<u8>)>>,
     is_complete: bool,
 }
 
@@ -99,7 +102,16 @@ impl FileWriter {
             (TargetServer::Valkey, _) => "VALKEY080".to_owned(),
         };
         let (out, version) = (BufWriter::with_capacity(READ_BYTES, file), super::VERSION_WRITTEN);
-        let mut writer = Self { target, out, reads, version, module_types: BTreeSet::new(), is_complete: false };
+        let mut writer = Self {
+            target,
+            out,
+            reads,
+            version,
+            module_types: BTreeSet::new(),
+            database: 0,
+            too_deep: None,
+            is_complete: false,
+        };
         writer.put(head.as_bytes())?;
         Ok(writer)
     }
@@ -144,6 +156,7 @@ impl FileWriter {
 
     /// The items that follow are in this database.
     pub fn database(&mut self, number: u64) -> io::Result<()> {
+        self.database = number;
         self.write(DATABASE, |writer| writer.length(number))
     }
 
@@ -155,6 +168,16 @@ impl FileWriter {
     /// Whether it has a value of this module type, so that only a server with that module loads it.
     pub fn has_module_type(&self, name: &str) -> bool {
         self.module_types.contains(name)
+    }
+
+    /// From now on, notes the JSON documents for which Redis would refuse the file.
+    pub fn watch_depth(&mut self) {
+        self.too_deep = (self.reads == TargetServer::Redis).then(BTreeSet::new);
+    }
+
+    /// Names the keys of those documents.
+    pub fn too_deep(&self) -> impl Iterator<Item = String> {
+        self.too_deep.iter().flatten().map(|(database, key)| format!("{} in database {database}", key.escape_ascii()))
     }
 
     /// Marks the next item as blessed, if it is. Other servers skip the mark.
@@ -180,6 +203,9 @@ impl FileWriter {
         let (type_byte, value) = value.split_first().ok_or_else(malformed)?;
         if *type_byte == module::TYPE {
             self.module_types.insert(TypeId(Reader::new(value).length().map_err(|_| malformed())?).name());
+        }
+        if let Some(keys) = self.too_deep.as_mut().filter(|_| json::depth(payload) > Some(json::REDIS_DEPTH_MAX)) {
+            keys.insert((self.database, key.to_vec()));
         }
         self.version = self.version.max(u16::from_le_bytes(*version));
         if let Some(deadline_ms) = deadline_ms {

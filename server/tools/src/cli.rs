@@ -193,6 +193,7 @@ fn export() -> Command {
         .args(scope_args())
         .args(url_args())
         .arg(flag("valkey", "Write Valkey 9's format, which Valkey needs if hash fields have TTLs"))
+        .arg(flag("skip-indexes", "Write a file although the cluster has search indexes, which it cannot hold"))
 }
 
 fn compare() -> Command {

@@ -124,8 +124,10 @@ fn a_mirror_copies_and_drops_the_indexes_of_its_scope() {
     assert_eq!(number(&mut there, "FT.SEARCH now @t:{x}"), 1);
 
     let file = tempfile::NamedTempFile::new().unwrap();
-    let warning = "leaves out the search indexes (beside, two, one in database 3)";
-    assert_ends(larder(node, &["export", file.path().to_str().unwrap()]), 0, warning);
+    let warning = "leave out the search indexes (beside, two, one in database 3)";
+    assert_ends(larder(node, &["export", file.path().to_str().unwrap()]), 1, warning);
+    assert_eq!(std::fs::read(file.path()).unwrap(), b"");
+    assert_ends(larder(node, &["export", file.path().to_str().unwrap(), "--skip-indexes"]), 0, "keys written");
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let exported = larder(node, &["export", &format!("redis://{}", redis.address())]);
     assert_ends(exported, 1, "search index two (the target has no search module)");

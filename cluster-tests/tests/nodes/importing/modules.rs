@@ -81,18 +81,19 @@ fn indexes_that_cannot_be_read_are_named() {
 }
 
 #[test]
-fn an_export_names_documents_that_are_too_deep_for_redis() {
+fn an_export_fails_for_documents_that_are_too_deep_for_redis() {
     let cluster = Cluster::start(1, &[]);
     let (node, mut here) = (cluster[0].address(), cluster[0].connect().unwrap());
     let nested = |depth| format!(r#"{}"[["{}"#, "[".repeat(depth), "]".repeat(depth));
     here.words("SELECT 2").unwrap();
     here.words(&format!("JSON.MSET deepest $ {} shallower $ {}", nested(128), nested(127))).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    for (write, read) in [(&["backup"][..], "restore"), (&["export"], "import"), (&["export", "--valkey"], "import")] {
+    let (code, said) = larder(node, &["export", &directory.path().join("refused").display().to_string()]);
+    assert!(code == Some(1) && said.contains("levels: deepest in database 2. "), "{said}");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
+    for (write, read) in [(&["backup"][..], "restore"), (&["export", "--valkey"], "import")] {
         let file = directory.path().join(write.concat()).display().to_string();
-        let (code, said) = larder(node, &[write, &[&file]].concat());
-        assert!(code == Some(0) && !said.contains("shallower"), "{said}");
-        assert_eq!(said.contains("deepest in database 2: Redis refuses"), write == ["export"], "{said}");
+        assert_ends(larder(node, &[write, &[&file]].concat()), 0, "");
         here.words("FLUSHALL").unwrap();
         assert_ends(larder(node, &[read, &file]), 0, "");
         assert_eq!(here.words("JSON.GET deepest").unwrap().text(), nested(128));

@@ -9,9 +9,8 @@ use crate::report_warning;
 use crate::{ExitError, Outcome, failed, indexes, misconfigured};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use larder_rdb::file::{FileError, FileItem, FileReader, FileValue, Record};
 use larder_rdb::file_writer::{FileWriter, TargetServer};
-use larder_rdb::json::{REDIS_DEPTH_MAX, depth};
+use larder_rdb::json::REDIS_DEPTH_MAX;
 use larder_rdb::module;
 use serde_json::json;
 use std::fs::File;
@@ -21,6 +20,9 @@ use std::path::{Path, PathBuf};
 pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let path = matches.get_one::<String>("FILE").map_or("", String::as_str);
     if path.contains("://") {
+        if matches.get_flag("skip-indexes") {
+            return Err(misconfigured("--skip-indexes is for a file: a running server gets the search indexes"));
+        }
         return mirror::export(remote, matches, path).await;
     }
     check_arguments(matches, path)?;
@@ -64,10 +66,17 @@ async fn to_file(remote: &mut Remote, matches: &ArgMatches, path: &str) -> Outco
     }
     let indexes = indexes::list(&mut client).await?;
     let left_out = Vec::from_iter(indexes.all.iter().map(ToString::to_string).chain(indexes.unlisted));
+    if !left_out.is_empty() && !matches.get_flag("skip-indexes") {
+        return Err(failed(format!(
+            "no file was written, since it would leave out the search indexes ({}). `larder backup` and an export to a \
+             server include them; --skip-indexes writes the file without them",
+            left_out.join(", ")
+        )));
+    }
     let writing = write_file(&mut client, &file, reads, on_progress);
     let written = Signals::new()?.interrupt(writing, "interrupted: no file was written").await;
     progress.end();
-    let ExportSummary { keys, warnings, too_deep } = written?;
+    let ExportSummary { keys, warnings } = written?;
     let is_piped = pipe.is_some();
     if let Some(mut pipe) = pipe {
         let mut written = File::open(&file).map_err(failed)?;
@@ -79,21 +88,8 @@ async fn to_file(remote: &mut Remote, matches: &ArgMatches, path: &str) -> Outco
         Signals::new()?.interrupt(copying, "interrupted: the output is incomplete").await?;
     }
     warnings.into_iter().for_each(|warning| report_warning(warning.into()));
-    if !left_out.is_empty() {
-        report_warning(format!(
-            "the file leaves out the search indexes ({}). `larder backup` and an export to a server include them",
-            left_out.join(", ")
-        ));
-    }
-    for key in &too_deep {
-        report_warning(format!(
-            "{key}: Redis refuses the whole file, since this document has more than {REDIS_DEPTH_MAX} levels"
-        ));
-    }
     let summary = match remote.json {
-        true => {
-            json!({ "exported": keys, "file": path, "too_deep": too_deep, "indexes_left_out": left_out }).to_string()
-        }
+        true => json!({ "exported": keys, "file": path, "indexes_left_out": left_out }).to_string(),
         false => format!("keys written to {}: {keys}", if path == "-" { "standard output" } else { path }),
     };
     summarize(summary, is_piped);
@@ -105,8 +101,6 @@ struct ExportSummary {
     keys: u64,
     /// Warnings about servers that cannot load the file.
     warnings: Vec<&'static str>,
-    /// Keys of JSON documents that are nested too deeply for Redis to load the file.
-    too_deep: Vec<String>,
 }
 
 /// Writes all data to a file. `on_progress` is called with the keys
@@ -119,6 +113,7 @@ async fn write_file(
 ) -> Result<ExportSummary, ExitError> {
     let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
     let mut writer = FileWriter::create(path, reads).map_err(explained)?;
+    writer.watch_depth();
     if let Err(error) = dump_libraries(client, &mut writer).await {
         report_warning(format!("if the cluster has functions, they are left out: {error}"));
     }
@@ -139,28 +134,14 @@ async fn write_file(
         ),
     ];
     let warnings = warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
-    let has_documents_for_redis = reads == TargetServer::Redis && writer.has_module_type(module::JSON);
-    writer.finish().map_err(explained)?;
-    let too_deep = match has_documents_for_redis {
-        true => too_deep(path).map_err(|error| failed(format!("{}: {error}", path.display())))?,
-        false => Vec::new(),
-    };
-    Ok(ExportSummary { keys, warnings, too_deep })
-}
-
-/// Names the documents of a file that are too deep for Redis.
-fn too_deep(path: &Path) -> Result<Vec<String>, FileError> {
-    let (mut keys, mut database) = (Vec::new(), 0);
-    for record in FileReader::new(File::open(path)?)? {
-        match record? {
-            Record::Database(number) => database = number,
-            Record::Item(FileItem { key, value: FileValue::Payload(payload), .. })
-                if depth(&payload) > Some(REDIS_DEPTH_MAX) =>
-            {
-                keys.push(format!("{} in database {database}", key.escape_ascii()));
-            }
-            _ => {}
-        }
+    let too_deep = Vec::from_iter(writer.too_deep());
+    if !too_deep.is_empty() {
+        return Err(failed(format!(
+            "no file was written, since Redis refuses one with JSON documents of more than {REDIS_DEPTH_MAX} levels: {}. \
+             Change or delete them. Valkey loads them from an export with --valkey, and Larder from `larder backup`",
+            too_deep.join(", ")
+        )));
     }
-    Ok(keys)
+    writer.finish().map_err(explained)?;
+    Ok(ExportSummary { keys, warnings })
 }
