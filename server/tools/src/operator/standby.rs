@@ -7,8 +7,8 @@ use crate::endpoint::model::{Key, Read};
 use crate::endpoint::origin::Origin;
 use crate::endpoint::{Endpoint, wire};
 use crate::mirror::target::Marker;
-use crate::mirror::target::promotion::promote;
-use crate::{Outcome, failed, say, with_notice};
+use crate::mirror::target::promotion::{make_durable, promote};
+use crate::{ExitError, Outcome, failed, say, with_notice};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_engine::node::plan::time;
@@ -86,6 +86,15 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         return Err(failed(format!("{target} is no mirror's target, or was promoted already")));
     };
     let standby = Standby::of(&marker);
+    let notice = format!("{target} is the primary now: waiting until it has saved that");
+    with_notice(make_durable(target), notice).await.map_err(|error| {
+        failed(format!(
+            "{target} is the primary now, but a crash would undo that, since it cannot be saved: {}. Save it by other \
+             means, and disable the mirror's service. {}",
+            ExitError::from(error),
+            standby.currency()
+        ))
+    })?;
     match remote.json {
         true => say(json!({ "promoted": target.to_string(), "lag_ms": standby.lag_ms, "lacks": standby.lacks })),
         false => say(format_args!(
