@@ -120,7 +120,7 @@ backup:
   enabled: false
   schedule: "0 3 * * *"
   timeZone: Etc/UTC
-  # The number of backups that are kept. The volume needs space for one more.
+  # The number of backups that are kept, beside the last ones from before a loss. The volume needs space for one more.
   keep: 7
   # Default: the chart creates a claim of this size and class, which outlives the release.
   existingClaim: ""
@@ -136,6 +136,8 @@ restore:
   file: ""
   # empty: only into a cluster without keys. flush: deletes its keys first. merge: keeps those that the file lacks.
   mode: empty
+  # Whether the restore succeeds if only the protected keys fit, and others are evicted.
+  allowEviction: false
   # Raise it to load the same file again.
   attempt: 1
 

@@ -1,8 +1,10 @@
 //! `larder backup`, `larder restore` and `redis-cli --cluster backup`.
 
 use cluster_tests::process::{
-    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, RedisServer, Value, larder_binary, run_larder, wait_until,
+    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, RedisServer, Value, larder_binary, leave_out, run_larder,
+    wait_until,
 };
+use larder_base::random::SplitMix;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -140,10 +142,113 @@ fn a_restore_fails_unless_everything_arrives() {
     assert_eq!(target.ask("GET mine").text(), "1");
     expect(larder("restore", &file, &target, &["--flush"]), 0, "keys: 400");
     assert_eq!(target.ask("DBSIZE"), Value::Integer(0));
-    for (policy, reason) in [("allkeys-lru", "evicted"), ("noeviction", "OOM")] {
+    for (policy, reason) in [("allkeys-lru", "changed: the keys need"), ("noeviction", "changed: the keys that cannot")]
+    {
         target.ask(&format!("CONFIG SET maxmemory 4mb maxmemory-policy {policy}"));
         expect(larder("restore", &file, &target, &["--flush"]), 1, reason);
     }
+}
+
+/// Sends the commands in pipelines, and checks that none fails.
+fn send_all(client: &mut Client, commands: impl IntoIterator<Item = String>) {
+    for batch in Vec::from_iter(commands).chunks(200) {
+        batch.iter().for_each(|command| client.queue(&Vec::from_iter(command.split(' ').map(str::as_bytes))));
+        client.flush().unwrap();
+        batch.iter().for_each(|command| assert!(!matches!(client.read().unwrap(), Value::Error(_)), "{command:.99}"));
+    }
+}
+
+/// Text that LZF does not compress.
+fn noise(rng: &mut SplitMix, bytes: usize) -> String {
+    (0..bytes / 16).map(|_| format!("{:016x}", rng.next_u64())).collect()
+}
+
+#[test]
+fn a_restore_into_less_memory_keeps_protected_keys_or_changes_nothing() {
+    let (directory, rng) = (tempfile::tempdir().unwrap(), &mut SplitMix::new(1));
+    let (source, file) = (lone("source", directory.path(), &[]), directory.path().join("backup"));
+    let mut client = source.connect().unwrap();
+    send_all(&mut client, ["CONFIG SET maxmemory-policy allkeys-lru maxmemory-protect job:*".into()]);
+    send_all(
+        &mut client,
+        (0..3000).map(|at| format!("SET {}:{at} {}", ["job", "page", "page"][at % 3], noise(rng, 8000))),
+    );
+    send_all(&mut client, ["SET brief x PX 3000".into(), "HSETEX fields PX 3000 FIELDS 1 f v".into()]);
+    expect(larder("backup", &file, &source, &[]), 0, "keys: 3002");
+    wait_until("two keys expire", LIMIT, || (source.ask("EXISTS brief fields").integer() == 0).then_some(()).ok_or(""));
+
+    let target = lone("target", directory.path(), &[NO_COMPRESSION, "--maxmemory", "6mb"]);
+    target.ask("SET mine 1");
+    expect(larder("restore", &file, &target, &["--flush", "--allow-eviction"]), 1, "keys that cannot be evicted need");
+    target.ask("CONFIG SET maxmemory 16mb");
+    expect(larder("restore", &file, &target, &["--flush"]), 1, "--allow-eviction");
+    assert_eq!(target.ask("KEYS *").elements().len(), 1);
+    assert_eq!(target.ask("CONFIG GET maxmemory-protect").elements()[1].text(), "");
+
+    target.ask("CONFIG SET maxmemory-policy allkeys-lru maxmemory-protect mine");
+    expect(larder("restore", &file, &target, &["--merge", "--allow-eviction"]), 0, "left out: 2, evicted: ");
+    assert_eq!(["KEYS job:*", "KEYS mine"].map(|keys| target.ask(keys).elements().len()), [1000, 1]);
+
+    // With compression, keys fit that take more memory without it.
+    send_all(&mut client, ["FLUSHALL".into()]);
+    fill(&mut client, 3000, 8000);
+    expect(larder("backup", &file, &source, &[]), 0, "keys: 3000");
+    target.ask("CONFIG SET compression always");
+    let (_, said) = larder("restore", &file, &target, &["--flush"]);
+    assert!(!said.contains("nothing was changed"), "{said}");
+}
+
+/// Collections of over a megabyte. The stream `busy` has more pending entries than one part holds.
+fn large_collections() -> Vec<String> {
+    let (rng, mut all) = (&mut SplitMix::new(2), Vec::new());
+    for at in 1..=150 {
+        let text = noise(rng, 10_000);
+        all.extend([format!("RPUSH list {text}"), format!("SADD set {text}"), format!("ZADD zset 0.{at} {text}")]);
+        all.extend([format!("HSET hash {at} {text}"), format!("XADD stream {at} a {at} b {text}")]);
+    }
+    all.extend((1..=30_000).map(|at| format!("XADD busy {at} f {at}")));
+    let changes = "PEXPIREAT list 9000000000000; HPEXPIREAT hash 9000000000000 FIELDS 1 7; XGROUP CREATE stream idle $; \
+        XGROUP CREATE stream g 0; XREADGROUP GROUP g ann COUNT 9 STREAMS stream >; XGROUP CREATECONSUMER stream g bob; \
+        XTRIM stream MINID 3; XDEL stream 5 150; XNACK stream g FAIL IDS 1 7; XGROUP CREATE busy g 0; \
+        XREADGROUP GROUP g ann COUNT 29000 STREAMS busy >; XCLAIM busy g bob 0 8 9; XDEL busy 9 20; \
+        XNACK busy g FAIL IDS 1 30";
+    all.into_iter().chain(changes.split("; ").map(String::from)).collect()
+}
+
+#[test]
+fn collections_above_the_limit_of_an_argument_are_restored_and_imported() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let directory = tempfile::tempdir().unwrap();
+    let source = lone("source", directory.path(), &[]);
+    let target = Cluster::start(3, &["--proto-max-bulk-len", "1mb"]);
+    let (backup, export) = (directory.path().join("backup"), directory.path().join("export"));
+    let url = std::path::PathBuf::from(format!("redis://{}", redis.address()));
+    for mut client in [source.connect().unwrap(), redis.connect().unwrap()] {
+        send_all(&mut client, large_collections());
+    }
+    source.ask("BLESS SET set NO-EVICT");
+    expect(larder("backup", &backup, &source, &[]), 0, "keys: 6");
+    expect(larder("export", &export, &source, &[]), 0, ": 6");
+    let source_url = std::path::PathBuf::from(format!("redis://{}", source.address()));
+    for (command, from, equal) in
+        [("restore", &backup, &source_url), ("import", &export, &source_url), ("import", &url, &url)]
+    {
+        target[0].ask("FLUSHALL");
+        expect(larder(command, from, &target[0], &[]), 0, ": 6");
+        expect(larder("compare", equal, &target[1], &[]), 0, "");
+        assert_eq!(target[2].ask("DBSIZE").integer(), 6);
+        assert_eq!(target[2].ask("XPENDING busy g").elements()[0].integer(), 29_000);
+    }
+    target[0].ask("LPOP list");
+    expect(larder("import", &export, &target[0], &[]), 1, "exist already, and stay as they are: 6");
+    assert_eq!(target[0].ask("LLEN list").integer(), 149);
+
+    // No command divides an element.
+    send_all(&mut source.connect().unwrap(), [format!("RPUSH list {}", noise(&mut SplitMix::new(3), 2 << 20))]);
+    expect(larder("backup", &backup, &source, &[]), 0, "keys: 6");
+    expect(larder("restore", &backup, &target[0], &["--flush"]), 1, "nothing was changed: key list cannot be stored");
+    expect(larder("import", &backup, &target[0], &["--replace"]), 1, "raise proto-max-bulk-len");
+    assert_eq!(["LLEN list", "DBSIZE"].map(|words| target[0].ask(words).integer()), [149, 6]);
 }
 
 #[test]

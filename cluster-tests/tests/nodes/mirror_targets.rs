@@ -215,6 +215,19 @@ async fn an_absent_source_ends_the_claim_unless_the_counters_show_no_other_write
 }
 
 #[tokio::test]
+async fn a_shared_target_is_given_up_once_a_selected_key_has_changed_there() {
+    let Some(server) = redis() else { return };
+    let narrow = Claim { scope: Scope { database: None, prefix: "a".into() }, ..plain() };
+    let mut target = claim(server.address(), narrow.clone()).await.unwrap();
+    ask(server.address(), "SET theirs 1");
+    settled!(target.keep_alive(Contact::default())).unwrap();
+    let changed = Contact { has_unexplained_change: true, ..Contact::default() };
+    assert_fatal(settled!(target.keep_alive(changed)), "have written");
+    target.release(true).await.unwrap();
+    assert_fatal(claim(server.address(), narrow).await, "larder promote");
+}
+
+#[tokio::test]
 async fn keys_that_do_not_fit_hold_up_no_others() {
     let Some(server) = redis() else { return };
     let at = server.address();

@@ -1,5 +1,6 @@
 {{- if (.Values.restore).file -}}
 {{- $env := dict "FILE" .Values.restore.file "MODE" (.Values.restore.mode | default "empty") -}}
+{{- if .Values.restore.allowEviction }}{{ $_ := set $env "ALLOW_EVICTION" "true" }}{{ end -}}
 {{- $spec := include "larder.job" (dict "root" . "script" "restore" "env" $env) -}}
 apiVersion: batch/v1
 kind: Job

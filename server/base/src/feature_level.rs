@@ -160,6 +160,8 @@ impl FeatureLevel {
     pub const ADDRESS_CLAIMS: Self = Self(6);
     /// `stop-writes-on-bgsave-error` and `client-query-buffer-limit` take effect.
     pub const SAFETY_SETTINGS: Self = Self(6);
+    /// The metadata group keeps the positions of mirrors.
+    pub const MIRROR_POSITIONS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

@@ -5,6 +5,7 @@
 //! READ [database key ...]    --> cluster id, losses, an item for each key
 //! FETCH [database key ...]   --> the same, but a large item is only named as such
 //! SLICE database key cursor  --> cluster id, losses, an item with the next slice or patch of a large value
+//! ADVANCE mirror position    --> the mirror's next position; 0 if the cluster is behind this one, or keeps none
 //! ```
 //! A cursor has a position in the change log of each partition. One that does not answer keeps its position, and makes
 //! the reply incomplete.
@@ -15,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::byte_reader::ByteReader;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_commands::cluster::larder::changes::{
@@ -27,6 +29,7 @@ use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::node::session::Session;
 use larder_keyspace::Scope;
 use larder_keyspace::change_log::Position;
+use larder_metadata::{Applied, MetadataCommand};
 use larder_protocol::{Args, ReplyBuffer, scan};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,6 +71,8 @@ impl Changes {
             self.read(&FETCH_ITEMS, FETCH_BYTES, args.from(3), out).await
         } else if is("slice") && args.len() == 6 {
             self.slice(args.from(3), out).await
+        } else if is("advance") && args.len() == 5 {
+            self.advance(args.from(3), out).await
         } else {
             Err("ERR syntax error")
         };
@@ -196,6 +201,23 @@ impl Changes {
             });
         }
         self.answer(count, groups.values().zip(&join_all(asked).await), out);
+        Ok(())
+    }
+
+    async fn advance(&self, words: Args<'_>, out: &mut ReplyBuffer) -> Result<(), &'static str> {
+        const UNAVAILABLE: &str = "TRYAGAIN the metadata group cannot record the position of the mirror";
+        let (mirror, seen) = parse(&words[0]).zip(parse(&words[1])).ok_or("ERR invalid position")?;
+        let metadata = self.router.routes.metadata().ok_or(UNAVAILABLE)?;
+        if metadata.state().level < FeatureLevel::MIRROR_POSITIONS {
+            out.integer(0);
+            return Ok(());
+        }
+        let Ok(Applied::MirrorPosition(position)) =
+            metadata.propose(MetadataCommand::AdvanceMirror { mirror, seen }).await
+        else {
+            return Err(UNAVAILABLE);
+        };
+        out.integer(position as i64);
         Ok(())
     }
 

@@ -79,6 +79,7 @@ impl MetadataState {
             C::SetDelayedFlush(flush) => super::flushes::set(self, flush),
             C::EndDelayedFlush(flush) => super::flushes::end(self, flush),
             C::AcknowledgeLosses { count } => self.acknowledge_losses(count),
+            C::AdvanceMirror { mirror, seen } => super::mirror_positions::advance(self, mirror, seen),
             C::Resumed { no, incarnation } => self.note_resumed(no, incarnation),
             C::AcquireStop { replica, unavailable } => self.acquire_stop(replica, &unavailable),
             C::ReleaseStop { no, incarnation } => self.release_stop(no, incarnation),

@@ -179,6 +179,8 @@ pub enum MetadataCommand {
     ChangeLease { no: NodeNo, expected: u64, change: super::LeaseChange },
     /// Records that an operator knows of the first `count` [losses](super::MetadataState::losses).
     AcknowledgeLosses { count: u64 },
+    /// Advances the position of a mirror, unless it is below the one that the mirror has `seen`.
+    AdvanceMirror { mirror: u64, seen: u64 },
     /// Replaces the delayed `flush_all`, or cancels it.
     SetDelayedFlush(Option<super::DelayedFlush>),
     /// Records that it has run.
@@ -227,6 +229,8 @@ pub enum Applied {
     Done,
     /// The [revision](super::MetadataState::revision) that has the change.
     Revision(u64),
+    /// The new position of a mirror; 0 if it has not advanced.
+    MirrorPosition(u64),
     Registered {
         no: NodeNo,
     },
@@ -343,6 +347,7 @@ impl MetadataCommand {
             Self::Stopped { .. } | Self::SkipInvalidation { .. } => FeatureLevel::SKIPPED_INVALIDATIONS,
             Self::SetDelayedFlush(_) | Self::EndDelayedFlush(_) => FeatureLevel::STRING_FLUSHES,
             Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
+            Self::AdvanceMirror { .. } => FeatureLevel::MIRROR_POSITIONS,
             Self::SetCordoned { .. } => FeatureLevel::AVOIDED_NODES,
             Self::SetReplicaAddress { .. } | Self::SetShards(_) => FeatureLevel::SHARDS,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,

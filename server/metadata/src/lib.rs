@@ -45,6 +45,7 @@ mod lifecycle;
 mod log;
 mod machine;
 mod member;
+mod mirror_positions;
 mod network;
 mod node_leases;
 mod port;

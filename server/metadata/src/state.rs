@@ -78,6 +78,9 @@ pub struct MetadataState {
     pub shards: Shards,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delayed_flush: Option<super::DelayedFlush>,
+    /// The ids of mirrors with their positions, the most recently advanced first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirror_positions: Vec<(u64, u64)>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field")]

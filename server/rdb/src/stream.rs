@@ -60,6 +60,21 @@ impl<'a> Producers<'a> {
         (producers.added, producers.duplicates) = (reader.length()?, reader.length()?);
         Ok(producers)
     }
+
+    fn write(&self, writer: &mut Writer) {
+        let by_producer = || self.sent.chunk_by(|one, other| one.0[0] == other.0[0]);
+        [self.seconds, self.size_max, by_producer().count() as u64].into_iter().for_each(|it| writer.length(it));
+        for sent in by_producer() {
+            writer.string(&sent[0].0[0]);
+            writer.length(sent.len() as u64);
+            for ([_, name], id) in sent {
+                writer.string(name);
+                write_id(writer, *id);
+            }
+        }
+        writer.length(self.added);
+        writer.length(self.duplicates);
+    }
 }
 
 /// Counters that Redis writes since 7.0.
@@ -165,7 +180,7 @@ impl<'a> Stream<'a> {
         self.write_as(TYPE_STREAM_2, writer, elements);
     }
 
-    /// The same for that type, or for [`TYPE_STREAM`](super::TYPE_STREAM), which has no counters.
+    /// The same for any type of stream. What that type cannot hold is left out.
     pub fn write_as(&self, type_byte: u8, writer: &mut Writer, elements: impl Fn(&[u8]) -> usize) {
         let with_counters = type_byte != TYPE_STREAM;
         writer.length(self.blocks.len() as u64);
@@ -179,10 +194,6 @@ impl<'a> Stream<'a> {
             listpack.push(END);
             writer.string(&listpack);
         }
-        let write_id = |writer: &mut Writer, id: Id| {
-            writer.length(id.0);
-            writer.length(id.1);
-        };
         writer.length(self.length);
         write_id(writer, self.last_id);
         if with_counters {
@@ -208,11 +219,29 @@ impl<'a> Stream<'a> {
             for consumer in &group.consumers {
                 writer.string(&consumer.name);
                 writer.raw(&consumer.seen_ms.to_le_bytes());
-                writer.length(consumer.pending.len() as u64);
-                consumer.pending.iter().for_each(|id| writer.raw(&key_of(*id)));
+                if type_byte > TYPE_STREAM_2 {
+                    writer.raw(&consumer.active_ms.unwrap_or(consumer.seen_ms).to_le_bytes());
+                }
+                write_ids(writer, &consumer.pending);
+            }
+            if type_byte == TYPE_STREAM_5 {
+                write_ids(writer, &group.released);
             }
         }
+        if matches!(type_byte, TYPE_STREAM_4 | TYPE_STREAM_5) {
+            self.producers.as_ref().unwrap_or(&Producers::default()).write(writer);
+        }
     }
+}
+
+fn write_id(writer: &mut Writer, id: Id) {
+    writer.length(id.0);
+    writer.length(id.1);
+}
+
+fn write_ids(writer: &mut Writer, ids: &[Id]) {
+    writer.length(ids.len() as u64);
+    ids.iter().for_each(|id| writer.raw(&key_of(*id)));
 }
 
 fn read_id(reader: &mut Reader<'_>) -> Result<Id, Malformed> {
@@ -273,6 +302,15 @@ mod tests {
         let mut reader = Reader::new(&body);
         assert_eq!(Stream::read(&mut reader, TYPE_STREAM_2), Ok(sample()));
         assert!(reader.rest().is_empty());
+
+        let mut latest = sample();
+        latest.groups[0].released.push((2, 3));
+        latest.groups[0].consumers.iter_mut().for_each(|consumer| consumer.active_ms = Some(4));
+        let sent = [[b"p", b"a"], [b"p", b"b"], [b"q", b"a"]].map(|names| (names.map(|it| Cow::from(&it[..])), (1, 2)));
+        latest.producers = Some(Producers { seconds: 1, size_max: 2, added: 3, duplicates: 4, sent: sent.into() });
+        let mut writer = Writer::empty();
+        latest.write_as(TYPE_STREAM_5, &mut writer, |entries| entries.len());
+        assert_eq!(Stream::read(&mut Reader::new(&writer.into_bytes()), TYPE_STREAM_5), Ok(latest));
     }
 
     proptest! {

@@ -272,6 +272,7 @@ fn restore() -> Command {
         )
         .arg(flag("flush", "Delete all keys, functions and indexes of the cluster first").conflicts_with("merge"))
         .arg(flag("merge", "Keep the cluster's keys, functions and indexes, except those that the file has, too"))
+        .arg(flag("allow-eviction", "Go on although not all keys fit, as long as the protected ones do"))
         .arg(flag("skip-users", "Leave the cluster's users as they are"))
         .arg(
             flag(

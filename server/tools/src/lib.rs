@@ -9,6 +9,7 @@ pub mod import;
 pub mod indexes;
 pub mod mirror;
 pub mod operator;
+mod parts;
 pub mod replies;
 
 use larder_base::text::printable_lines;

@@ -27,17 +27,15 @@ fn writes_at_the_target_outlast_the_return_of_the_source() {
 }
 
 #[test]
-fn writes_at_the_target_are_reported_at_once_and_outlast_a_later_restart_of_the_mirror() {
+fn writes_at_the_target_stop_the_mirror_while_the_source_answers() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let (source, target) = (cluster[0].address(), redis.address());
     let mirror = Mirror::start(source, target, &[]);
     run(target, "SET order 1");
-    // If the source has stalled meanwhile, the mirror stops with the same advice.
-    wait_until("the write is noticed", TIMEOUT, || {
-        mirror.log().contains("larder promote").then_some(()).ok_or(mirror.log())
-    });
-    drop(mirror);
+    // A flush makes the mirror scan, which would delete the key.
+    run(source, "FLUSHALL");
+    assert_ends(mirror.wait_exit(), 1, "clients have written there");
     run(target, &format!("DEL {LEASE}; CONFIG RESETSTAT"));
     assert_ends(Mirror::begin(source, target, &[]).wait_exit(), 1, "larder promote");
     assert_eq!(run(target, "GET order").text(), "1");
@@ -45,6 +43,78 @@ fn writes_at_the_target_are_reported_at_once_and_outlast_a_later_restart_of_the_
     let url = format!("redis://:secret@{target}?password=secret");
     let (code, said) = Mirror::spawn(source, &["promote", &url, &url]).wait_exit();
     assert!(code == Some(2) && !said.contains("secret"), "{said}");
+}
+
+#[test]
+fn a_flushed_target_is_filled_again_and_a_write_at_any_of_its_nodes_stops_the_mirror() {
+    let (source, target) = (Cluster::start(1, &[]), Cluster::start(3, &[]));
+    write_keys(source[0].address(), "key");
+    let mirror = Mirror::start(source[0].address(), target[0].address(), &[]);
+    run(target[1].address(), "FLUSHALL");
+    wait_equal("the keys return", source[0].address(), target[0].address());
+    run(target[2].address(), "SET order 1");
+    run(source[0].address(), "FLUSHALL");
+    assert_ends(mirror.wait_exit(), 1, "clients have written there");
+    assert_eq!(run(target[0].address(), "GET order").text(), "1");
+}
+
+#[test]
+fn a_source_that_has_returned_to_older_files_does_not_overwrite_its_target() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = lone_node(directory.path());
+    let (source, target, copy) = (node.address(), redis.address(), directory.path().join("copy"));
+    let restart = |node: &mut Node, from: &Path, to: &Path| {
+        node.stop(TIMEOUT);
+        let _ = std::fs::remove_dir_all(to);
+        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+        node.start_again();
+        node.wait_ready(TIMEOUT);
+    };
+    let (mirror, data) = (Mirror::start(source, target, &[]), node.data_dir().to_owned());
+    assert_each_arrives(&["SET order old"], source, target);
+    restart(&mut node, &data, &copy);
+    assert_each_arrives(&["MSET order new later 1"], source, target);
+    let newest = content(target);
+    restart(&mut node, &copy, &data);
+    write_keys(source, "since");
+    assert_ends(mirror.wait_exit(), 1, "gone back");
+    for flags in [&[][..], &["--replace"]] {
+        assert_ends(Mirror::begin(source, target, flags).wait_exit(), 1, "gone back");
+    }
+    assert_eq!(content(target), newest);
+    assert_ends(Mirror::start(source, target, &["--accept-loss"]).finish(), 0, "caught_up");
+    assert_eq!(run(target, "GET order").text(), "old");
+}
+
+#[test]
+fn a_promotion_is_on_disk_when_it_returns() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut standby = lone_node(directory.path());
+    let at = standby.address();
+    run(at, &format!("SET {MARKER} {{}}; SET key 1; SAVE"));
+    assert_ends(Mirror::spawn(at, &["promote"]).wait_exit(), 0, "is the primary now");
+    standby.kill();
+    standby.start_again();
+    standby.wait_ready(TIMEOUT);
+    assert_eq!(run(at, "KEYS *").elements().iter().map(Value::text).collect::<String>(), "key");
+
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let promote = |commands: &str| {
+        run(redis.address(), &format!("SET {MARKER} {{}}; {commands}"));
+        let ended = Mirror::spawn(at, &["promote", &format!("redis://{}", redis.address())]).wait_exit();
+        (ended, run(redis.address(), "INFO persistence").text())
+    };
+    for (commands, state) in [
+        ("CONFIG SET appendonly no", "rdb_saves:0"),
+        ("SAVE", "rdb_changes_since_last_save:0"),
+        ("CONFIG SET appendonly yes", "aof_rewrites:2"),
+    ] {
+        let (ended, info) = promote(commands);
+        assert_ends(ended, 0, "is the primary now");
+        assert!(info.contains(state) && !info.contains("in_progress:1"), "{commands}: {info}");
+    }
+    assert_ends(promote("ACL SETUSER default -bgrewriteaof").0, 1, "a crash would undo that");
 }
 
 #[test]

@@ -9,8 +9,8 @@ use larder_engine::exec::cost::{Cost, Estimator, Work};
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
-use larder_keyspace::Deadline;
 use larder_keyspace::cache::Annotation;
+use larder_keyspace::{Deadline, Keyspace};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use larder_rdb::PayloadVersions;
 
@@ -157,6 +157,20 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         context.keyspace.set_frequency(key, frequency);
     }
     reply.ok();
+    Ok(())
+}
+
+/// Stores a payload without a TTL, for tools that decode values outside a node. No field of a hash expires.
+///
+/// # Errors
+/// As RESTORE.
+pub fn load(keyspace: &mut Keyspace, key: &[u8], payload: &[u8]) -> Result<(), CommandError> {
+    let payload = larder_rdb::open(payload, PayloadVersions::AnyVersion).ok_or(BAD_FOOTER)?;
+    let mut context = Context::new(keyspace, 0);
+    match Value::read(payload, PayloadVersions::AnyVersion).map_err(refusal)?.build(&context) {
+        Ok(built) => _ = context.store_built(key, built),
+        Err(string) => _ = context.keyspace.set_string(key, &string, Deadline::Clear, None),
+    }
     Ok(())
 }
 

@@ -4,7 +4,9 @@ use super::checkpoint;
 use super::manifest::Manifest;
 use crate::endpoint::markers::is_mirror_key;
 use crate::indexes::{Fidelity, Index};
+use crate::parts::last_field_expiry;
 use crate::{ExitError, failed};
+use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_base::text::Text;
 use larder_persist::checkpoint::{CheckpointFile, is_checkpoint};
@@ -22,12 +24,23 @@ pub(super) struct ArchivedKey {
     pub database: u64,
     pub name: Vec<u8>,
     pub expiry_ms: Option<u64>,
-    pub payload: Vec<u8>,
+    pub payload: Bytes,
     /// memcached's flags.
     pub flags: u32,
     pub is_blessed: bool,
     /// The key's partition, if the file is a checkpoint.
     pub partition: Option<PartitionId>,
+}
+
+impl ArchivedKey {
+    /// When the key vanishes. A hash also expires with its last field.
+    pub fn gone_ms(&self) -> Option<u64> {
+        self.expiry_ms.into_iter().chain(last_field_expiry(&self.payload)).min()
+    }
+
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.gone_ms().is_some_and(|at_ms| at_ms <= now_ms)
+    }
 }
 
 pub(super) enum ArchiveRecord {
@@ -52,7 +65,6 @@ pub struct Archive {
     pub keys: u64,
     /// Number of databases that a cluster needs to restore the file.
     pub(super) databases: u64,
-    pub(super) largest_payload_bytes: u64,
     /// The partitions in the file, if it is a checkpoint that lacks some of its cluster's.
     pub only_partitions: Option<Vec<u16>>,
 }
@@ -61,7 +73,7 @@ impl Archive {
     /// Opens a file and verifies all of it. `progress` is called with the number of keys so far.
     pub fn verify(path: &Path, progress: impl Fn(u64)) -> Result<Self, ExitError> {
         let (content, manifest) = open(path).map_err(|reason| unreadable(path, reason))?;
-        let (mut libraries, mut keys, mut databases, mut largest_payload_bytes) = (Vec::new(), 0, 0, 0);
+        let (mut libraries, mut keys, mut databases) = (Vec::new(), 0, 0);
         let mut coverage = checkpoint::Coverage::default();
         for entry in content.entries() {
             match entry.map_err(|reason| unreadable(path, reason))? {
@@ -69,7 +81,6 @@ impl Archive {
                 ArchiveRecord::ArchivedKey(key) => {
                     keys += 1;
                     databases = key.database.saturating_add(1).max(databases);
-                    largest_payload_bytes = (key.payload.len() as u64).max(largest_payload_bytes);
                     coverage.add(&key);
                     if keys % 16_384 == 0 {
                         progress(keys);
@@ -85,7 +96,7 @@ impl Archive {
             }
         };
         let path = path.to_owned();
-        Ok(Self { path, content, manifest, libraries, keys, databases, largest_payload_bytes, only_partitions })
+        Ok(Self { path, content, manifest, libraries, keys, databases, only_partitions })
     }
 
     /// Reads the keys from the beginning.
@@ -106,7 +117,7 @@ fn unreadable(path: &Path, reason: impl Display) -> ExitError {
     failed(text.replace(char::is_control, "?"))
 }
 
-/// Copies a pipe or standard input to a temporary file without a name. A restore reads its file three times, and
+/// Copies a pipe or standard input to a temporary file without a name. A restore reads its file several times, and
 /// changes nothing before it has verified all of it.
 fn spool(path: &Path) -> io::Result<File> {
     let mut copy = tempfile::tempfile()?;
@@ -194,7 +205,7 @@ fn backup_entries(mut file: &File) -> Result<ArchiveRecords<'_>, String> {
             database,
             name: key,
             expiry_ms: deadline_ms,
-            payload,
+            payload: payload.into(),
             flags,
             is_blessed,
             partition: None,

@@ -36,7 +36,7 @@ pub(super) fn keys(mut keyspace: Keyspace, partition: Option<PartitionId>) -> im
         let (database, mut found) = (*databases.last()?, Vec::new());
         keyspace.select(database);
         position = keyspace.scan(position, 1, 0, &mut |name, item| {
-            let (database, payload) = (u64::from(database.0), payload(item.read(&mut Vec::new()).value));
+            let (database, payload) = (u64::from(database.0), payload(item.read(&mut Vec::new()).value).into());
             let (name, expiry_ms, is_blessed) = (name.to_vec(), item.deadline, keyspace.is_blessed(name));
             found.push(ArchivedKey { database, name, expiry_ms, payload, flags: 0, is_blessed, partition });
         });

@@ -1,8 +1,9 @@
 //! An endpoint for backups: it repeats commands through failovers, and the loss of its initial node.
 
 use crate::endpoint::server::Server;
-use crate::endpoint::{Endpoint, info};
+use crate::endpoint::{Endpoint, info, wire};
 use crate::indexes::Channel;
+use crate::parts::LargeValue;
 use crate::replies::{self, Command, Error, Reply, is_transient};
 use crate::{ExitError, failed, unreachable};
 use bytes::Bytes;
@@ -57,7 +58,7 @@ impl ClusterClient {
 
     /// Repeats a call while it fails for a transient reason.
     async fn insist<T>(&mut self, call: impl AsyncFn(&mut Endpoint) -> replies::Result<T>) -> Result<T, ExitError> {
-        let (begun, mut failure) = (Instant::now(), None);
+        let (mut failed_at, mut failure) = (None, None);
         loop {
             let sessions = self.endpoint.sessions;
             let reason = match self.endpoint.open().await {
@@ -70,7 +71,7 @@ impl ClusterClient {
             };
             let is_lost = reason.is_none() && self.members.len() < 2;
             failure = reason.or(failure);
-            if is_lost || begun.elapsed() > RETRY_TIMEOUT {
+            if is_lost || failed_at.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
                 let reason = failure.unwrap_or_else(|| format!("the connection to {} is lost", self.endpoint));
                 return Err(unreachable(format!("the cluster does not answer: {reason}")));
             }
@@ -107,6 +108,21 @@ impl ClusterClient {
             }
         })
         .await
+    }
+
+    /// Stores a large value, from its start again after a failover. See [`LargeValue::store`].
+    pub(super) async fn store_large(
+        &mut self,
+        value: &LargeValue<'_>,
+    ) -> Result<Option<Result<(), String>>, ExitError> {
+        self.insist(async |endpoint| value.store(endpoint).await).await
+    }
+
+    /// Names the cluster and its count of possible losses. `None` if the user may not read all keys.
+    pub async fn history(&mut self) -> Option<String> {
+        let reply = self.send_to(0, vec![wire::read_request(&[])]).await.ok()?.pop()?.ok()?;
+        let identity = wire::read_reply(&reply, 0).ok()?.0;
+        Some(format!("{}-{}", identity.id, identity.losses))
     }
 
     pub(super) async fn try_call(&mut self, command: &[&[u8]]) -> Result<Reply, ExitError> {

@@ -23,10 +23,6 @@ pub async fn check_target(client: &mut ClusterClient, archive: &Archive, existin
             archive.databases
         )));
     }
-    let (largest, allowed) = (archive.largest_payload_bytes, client.number_setting("proto-max-bulk-len").await?);
-    if largest > allowed {
-        return Err(failed(format!("the file has a value of {largest} bytes, and proto-max-bulk-len is {allowed}")));
-    }
     check_permissions(client, archive, existing).await?;
     if existing == Existing::Refuse {
         let keys: u64 = client.sizes().await?.iter().map(|(_, keys)| keys).sum();

@@ -6,7 +6,9 @@ use super::markers::is_mirror_key;
 use crate::indexes::{Index, Indexes};
 use bytes::Bytes;
 use larder_keyspace::value_cursors::Patch;
+use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 
 pub use crate::replies::{Error, Result};
 
@@ -144,6 +146,20 @@ pub struct Identity {
     pub losses: u64,
 }
 
+/// A counter that a source keeps for one mirror, and that only this mirror advances.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub mirror: u64,
+    pub number: u64,
+}
+
+impl Position {
+    /// The position of a new mirror.
+    pub fn first() -> Self {
+        Self { mirror: RandomState::new().hash_one(std::process::id()), number: 0 }
+    }
+}
+
 /// What a feed has learned since its last poll.
 #[derive(Debug, Default)]
 pub struct Changes {
@@ -194,6 +210,17 @@ pub trait Store {
     /// Says of each key whether it exists.
     async fn has(&mut self, keys: &[Key]) -> Result<Vec<bool>> {
         Ok(self.read(keys).await?.iter().map(|read| *read != Read::Absent).collect())
+    }
+
+    /// Connects if necessary, and returns a number that changes with each new connection. `None` if the store keeps no
+    /// [`Position`].
+    async fn session(&mut self) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
+    /// Returns the next position. Fails fatally if the store is behind `seen`, since it has returned to older files.
+    async fn advance(&mut self, seen: Position) -> Result<Position> {
+        Ok(seen)
     }
 
     /// The differences that this store may introduce into a value.

@@ -2,7 +2,7 @@
 
 use super::held_times::with_true_times;
 use super::link::{Command, Instance, Reply, command, is_unavailable, reply_of, text_of};
-use super::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Tolerance, Update};
+use super::model::{Base, Error, Item, Key, Position, Read, Result, Scope, Store, Tolerance, Update};
 use super::server::Server;
 use super::{Endpoint, NO_DATABASE, info, select, wire};
 use crate::indexes::{self, Channel, Indexes};
@@ -115,6 +115,18 @@ impl Store for Endpoint {
             return Err(self.refusal(denial));
         }
         Ok(replies.iter().map(|reply| *reply == Ok(Value::Integer(1))).collect())
+    }
+
+    async fn session(&mut self) -> Result<Option<u64>> {
+        self.open().await?;
+        Ok(self.instance().identity.as_ref().map(|_| self.sessions))
+    }
+
+    async fn advance(&mut self, seen: Position) -> Result<Position> {
+        let reply = self.send_to(0, vec![wire::advance_request(seen)]).await?.remove(0);
+        // A node that is not upgraded yet keeps no positions.
+        let reply = reply.or_else(|error| if error == "ERR syntax error" { Ok(Value::Integer(0)) } else { Err(error) });
+        wire::advance_reply(&self.require(reply)?, seen)
     }
 
     /// Before Redis 7, expiry times are read as TTLs, and streams have no counters.

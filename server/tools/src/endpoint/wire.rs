@@ -1,6 +1,6 @@
 //! The client's side of LARDER CHANGES (`dispatch::changes`).
 
-use super::model::{Attributes, Changes, Error, Feed, Identity, Item, Key, Read, Result, Scope};
+use super::model::{Attributes, Changes, Error, Feed, Identity, Item, Key, Position, Read, Result, Scope};
 use crate::endpoint::Endpoint;
 use bytes::Bytes;
 use larder_base::byte_reader::ByteReader;
@@ -50,6 +50,21 @@ pub fn fetch_request(keys: &[Key]) -> Vec<Bytes> {
 
 pub fn slice_request(key: &Key, cursor: u64) -> Vec<Bytes> {
     [request("SLICE", std::slice::from_ref(key)), vec![cursor.to_string().into()]].concat()
+}
+
+pub fn advance_request(seen: Position) -> Vec<Bytes> {
+    [request("ADVANCE", &[]), vec![seen.mirror.to_string().into(), seen.number.to_string().into()]].concat()
+}
+
+pub fn advance_reply(reply: &Value, seen: Position) -> Result<Position> {
+    match reply.as_i64().ok_or_else(malformed)?.unsigned_abs() {
+        number if number >= seen.number => Ok(Position { number, ..seen }),
+        _ => Err(Error::Fatal(
+            "the source has gone back to an older state, and may lack writes that the target has. The target is left as \
+             it is: `larder promote` with its URL keeps it as the primary; --accept-loss makes it equal to the source"
+                .into(),
+        )),
+    }
 }
 
 /// A step of a value cursor. The item's payload is a slice or a patch.

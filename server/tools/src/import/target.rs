@@ -10,7 +10,9 @@ use super::writes::{divided, has_metadata, is_about_producers, is_duplicate, is_
 use crate::endpoint::Endpoint;
 use crate::endpoint::markers::is_mirror_key;
 use crate::endpoint::server::Server;
-use crate::indexes::{self, Indexes};
+use crate::indexes::{self, Channel, Indexes};
+use crate::parts::{LargeValue, WHOLE_BYTES_MAX};
+use crate::replies::{Command, Reply};
 use crate::{Outcome, failed, unreachable};
 use bytes::Bytes;
 use larder_base::clock;
@@ -283,11 +285,45 @@ impl Target {
         if item.flags != 0 {
             command.extend([b"FLAGS".to_vec(), item.flags.to_string().into_bytes()]);
         }
+        if command[3].len() > WHOLE_BYTES_MAX && self.store_in_parts(&mut command, deadline_ms, item.is_blessed).await?
+        {
+            return Ok(());
+        }
         self.batch.push(command);
         if self.batch.len() >= self.batch_items || self.bytes >= BATCH_BYTES {
             self.send().await?;
         }
         Ok(())
+    }
+
+    /// Stores the large value of a RESTORE in parts, and retries during a failover. Returns false if the command must
+    /// be sent after all.
+    async fn store_in_parts(
+        &mut self,
+        command: &mut [Vec<u8>],
+        expiry_ms: Option<u64>,
+        is_blessed: bool,
+    ) -> Result<bool, crate::ExitError> {
+        self.send().await?;
+        let payload = Bytes::from(std::mem::take(&mut command[3]));
+        let (key, replaces, mut failed_at) = (&command[1], self.replace, None);
+        let value = LargeValue { database: 0, key, payload: &payload, expiry_ms, is_blessed, replaces };
+        let stored = loop {
+            let reason = match self.reconnect().await {
+                Ok(()) => match Box::pin(value.store(&mut Selected(&mut self.connection))).await {
+                    Err(crate::replies::Error::Transient(reason)) => reason,
+                    stored => break stored?,
+                },
+                Err(error) => error.to_string(),
+            };
+            self.unsure.insert(key.clone());
+            if failed_at.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
+                return Err(unreachable(reason));
+            }
+            tokio::time::sleep(PAUSE).await;
+        };
+        command[3] = payload.into();
+        stored.map_or(Ok(false), |stored| self.note(command, stored).map(|()| true))
     }
 
     pub(super) fn is_all_sent(&self) -> bool {
@@ -442,6 +478,24 @@ impl Target {
         let refused = format!("{command}{key}: {reason}");
         self.name(command.to_ascii_uppercase(), refused.clone());
         refused
+    }
+}
+
+/// A connection that has its database selected already.
+struct Selected<'a>(&'a mut Connection);
+
+impl Channel for Selected<'_> {
+    fn is_larder(&self) -> bool {
+        true
+    }
+
+    async fn send(&mut self, _: u16, commands: Vec<Command>) -> crate::replies::Result<Vec<Reply>> {
+        let replies = self.0.pipeline(&commands).await.into_iter().map(|reply| match reply {
+            Ok(value) => Ok(Ok(value)),
+            Err(Error::Reply(reason)) => Ok(Err(reason)),
+            Err(error) => Err(crate::replies::Error::Transient(error.to_string())),
+        });
+        replies.collect()
     }
 }
 

@@ -9,7 +9,7 @@ use super::large::{Assembly, Lane};
 use super::scan::{Scan, differing};
 use super::sink::{ABSENCE_MIN, Contact, Definitions, Health, Sink};
 use crate::endpoint::markers::LEASE_KEY;
-use crate::endpoint::model::{Error, Feed, Key, Read, Result, Scope, Store};
+use crate::endpoint::model::{Error, Feed, Key, Position, Read, Result, Scope, Store};
 use larder_base::env::Env;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +31,6 @@ const AUDIT_NS: u64 = 60 * SECOND_NS;
 const SKEW_MS: u64 = 5000;
 
 const CROWDED: &str = "the target is full, so only protected keys are kept current: raise its maxmemory";
-const WRITERS: &str =
-    "clients write to the target, and their writes will be undone: stop them, or run `larder promote`";
 
 /// Counters and problems, for display.
 #[derive(Default)]
@@ -132,7 +130,6 @@ impl Mirror {
         let resting = state.resting.keys().filter_map(|key| Some((state.backlog.since(key)?, key)));
         let slowest = resting.chain(state.lane.keys()).min();
         let crowded = state.crowded_at.map(|_| CROWDED.to_owned());
-        let writers = state.health.has_writers.then(|| WRITERS.to_owned());
         // A target that does not answer may have lost its keys, even if the source is idle.
         let confirmed_ns = Some(state.renewed_ns).filter(|ns| ns + 2 * TROUBLE_NS < self.now_ns());
         Report {
@@ -148,7 +145,7 @@ impl Mirror {
             first_refused: key.or_else(|| state.refused_definitions.first().cloned()),
             refused_definitions: state.refused_definitions.clone(),
             trouble: state.feed_trouble.clone().or_else(|| Some(state.copy_trouble.as_ref()?.0.clone())),
-            drift: crowded.or(writers).or_else(|| state.drift.clone()),
+            drift: crowded.or_else(|| state.drift.clone()),
             slowest: slowest.filter(|it| self.now_ns().saturating_sub(it.0) > SECOND_NS).map(|it| it.1.clone()),
         }
     }
@@ -189,6 +186,9 @@ impl Mirror {
             fastest_ns: u64::MAX,
             assembly: None,
             shed_cursor: T::Cursor::default(),
+            is_repairing: false,
+            has_unexplained_change: false,
+            advanced: None,
         };
         tokio::select! {
             biased;
@@ -283,6 +283,19 @@ pub(super) struct Copier<'a, S: Store, T: Sink> {
     pub assembly: Option<Assembly>,
     /// Scan position in the target, for finding unprotected keys to delete when it is full.
     pub shed_cursor: T::Cursor,
+    /// As in [`Contact`], until the target has confirmed the mirror's claim.
+    pub is_repairing: bool,
+    has_unexplained_change: bool,
+    advanced: Option<Advance>,
+}
+
+/// The mirror's last advance of its source's position.
+#[derive(Clone, Copy)]
+struct Advance {
+    position: Position,
+    /// The session with the source, and the number of writes to the target, at that time.
+    session: u64,
+    copied: u64,
 }
 
 impl<S: Store, T: Sink> Copier<'_, S, T> {
@@ -324,10 +337,25 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         Ok(has_advanced)
     }
 
-    /// Renews the mirror lease if the source was unreachable, which checks that no clients have moved to the target.
+    /// Checks that the source has not gone back, and that no clients use the target, where there is reason for doubt.
     /// Must be called between reading from the source and writing to the target.
     pub(super) async fn confirm_claim(&mut self) -> Result<()> {
-        if self.contact().absence >= ABSENCE_MIN { self.renew().await } else { Ok(()) }
+        self.advance_source(false).await?;
+        if self.is_repairing || self.contact().absence >= ABSENCE_MIN { self.renew().await } else { Ok(()) }
+    }
+
+    /// Advances the source's position, and records it at the target. That is due in each new session, since the source
+    /// may have restarted from older files, and `after_writes` if there were any.
+    async fn advance_source(&mut self, after_writes: bool) -> Result<()> {
+        let Some(session) = self.source.session().await? else { return Ok(()) };
+        let copied = self.mirror.state.lock().copied;
+        let seen = match self.advanced {
+            Some(last) if last.session == session && !(after_writes && last.copied < copied) => return Ok(()),
+            Some(last) => last.position,
+            None => self.renew().await.map(|()| self.mirror.state.lock().health.position)?,
+        };
+        self.advanced = Some(Advance { position: self.source.advance(seen).await?, session, copied });
+        self.renew().await
     }
 
     fn contact(&self) -> Contact {
@@ -339,12 +367,16 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             absence: Duration::from_nanos(silence_ns.max(state.absence_ns)),
             lag: (synced_ns != UNKNOWN).then(|| Duration::from_nanos(now_ns.saturating_sub(synced_ns))),
             is_incomplete: state.crowded_at.is_some() || state.drift.is_some() || has_refused,
+            is_repairing: self.is_repairing,
+            has_unexplained_change: self.has_unexplained_change,
+            position: self.advanced.map(|last| last.position),
         }
     }
 
     async fn renew(&mut self) -> Result<()> {
         let (mirror, begun_ns, contact) = (self.mirror, self.mirror.now_ns(), self.contact());
         let health = self.target.keep_alive(contact).await?;
+        (self.is_repairing, self.has_unexplained_change) = (false, false);
         let mut state = mirror.state.lock();
         (state.health, state.renewed_ns) = (health, begun_ns);
         if Duration::from_nanos(state.absence_ns) <= contact.absence {
@@ -361,6 +393,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         let begun_ns = self.mirror.now_ns();
         self.renew().await?;
         check_echo(self.source).await?;
+        self.advance_source(true).await?;
         let definitions =
             Definitions { libraries: self.source.libraries().await?, indexes: self.source.indexes().await? };
         if self.definitions.as_ref() != Some(&definitions) {
@@ -388,6 +421,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         state.drift.take_if(|_| is_due && !has_evicted);
         if let Some(key) = state.suspects.pop_first() {
             state.drift = Some(format!("{key} has changed at the target: do clients write there?"));
+            self.has_unexplained_change = state.health.evicted == 0;
         } else if !is_due || !has_evicted && !mirror.has_lossy_feed {
             return is_due;
         }
@@ -438,7 +472,9 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             }
             return Ok(false);
         }
+        let is_at_target = scan.is_at_target();
         let keys = scan.step(self.source, self.target).await?;
+        self.is_repairing |= is_at_target && !keys.is_empty();
         let mut state = mirror.state.lock();
         state.scanned += std::mem::take(&mut scan.visited);
         for key in keys {

@@ -7,12 +7,11 @@ use super::copier::{Copier, IDLE_PERIOD, Mirror, SECOND_NS, State};
 use super::sink::{Sink, Written};
 use super::transfer::{rest_ns, size_of_item, to_write, unless_unreadable};
 use crate::endpoint::model::{Base, Item, Key, Result, Store};
+use crate::parts::WHOLE_BYTES_MAX;
 use std::collections::{BTreeMap, VecDeque};
 
 /// No further value is read while so many bytes wait to be written.
 const READY_BYTES: usize = 4 << 20;
-/// Values up to this size are written whole, several in one batch.
-const WHOLE_BYTES_MAX: usize = 1 << 20;
 const BASES_MAX: usize = 4096;
 
 /// A large value that was read.

@@ -2,7 +2,7 @@
 
 #![allow(async_fn_in_trait, reason = "callers know the concrete types, and so whether the futures are Send")]
 
-use crate::endpoint::model::{Base, Item, Key, Result, Store, Update};
+use crate::endpoint::model::{Base, Item, Key, Position, Result, Store, Update};
 use crate::indexes::Indexes;
 use bytes::Bytes;
 use std::time::Duration;
@@ -43,8 +43,8 @@ pub trait Sink: Store {
         Ok(vec![None; updates.len()])
     }
 
-    /// Renews the mirror lease, about once a second. Fails fatally if clients may have moved to the target while the
-    /// source was unreachable.
+    /// Renews the mirror lease, about once a second. Fails fatally if clients have written to the target, or may
+    /// have moved there while the source was unreachable.
     async fn keep_alive(&mut self, source: Contact) -> Result<Health>;
 }
 
@@ -61,6 +61,12 @@ pub struct Contact {
     pub lag: Option<Duration>,
     /// Whether the target lacks keys whatever the lag, as for want of memory.
     pub is_incomplete: bool,
+    /// Whether the mirror is about to undo differences that it has found at the target.
+    pub is_repairing: bool,
+    /// Whether a key has changed at the target, for which neither the source nor an eviction accounts.
+    pub has_unexplained_change: bool,
+    /// The source's position, once the mirror has advanced it.
+    pub position: Option<Position>,
 }
 
 /// What a target's counters say.
@@ -70,6 +76,6 @@ pub struct Health {
     pub evicted: u64,
     /// The sum of `maxmemory` over the target's servers.
     pub maxmemory: u64,
-    /// Whether clients have written to the target recently.
-    pub has_writers: bool,
+    /// The source's position, as the target records it.
+    pub position: Position,
 }

@@ -219,6 +219,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
     pub(super) async fn shed(&mut self) -> Result<()> {
         if std::mem::take(&mut self.mirror.state.lock().needs_room) {
             let keys = page(self.target, &self.mirror.scope, &mut self.shed_cursor).await?;
+            self.is_repairing = true;
             let mut state = self.mirror.state.lock();
             keys.into_iter().for_each(|key| state.backlog.add_key(key, NO_WRITE));
         }

@@ -2,7 +2,8 @@
 
 use super::signals::Signals;
 use super::{Progress, Remote};
-use crate::backup::{Archive, ClusterClient, Existing, check_indexes, check_target, count_missing, load};
+use crate::backup::{Archive, Census, ClusterClient, Demand, Existing, MemoryRules, RestoredUsers};
+use crate::backup::{check_indexes, check_target, load};
 use crate::import::holds_only_first_load;
 use crate::{ExitError, Outcome, failed, indexes, say};
 use clap::ArgMatches;
@@ -39,47 +40,40 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         true => archive.manifest.drop_existing_users(&mut client).await.map_err(unchanged)?,
         false => Vec::new(),
     };
-    let manifest = &archive.manifest;
+    let rules = MemoryRules::new(&mut client, &mut archive.manifest.settings, existing).await.map_err(unchanged)?;
+    let (manifest, allows_eviction) = (&archive.manifest, matches.get_flag("allow-eviction"));
+    let show = |keys| progress.show_bar("measuring", keys, archive.keys, format_args!("{keys} keys"));
+    let demand = Demand::of(&mut client, &archive, &rules, &status, show).await;
+    demand.and_then(|demand| demand.check(&rules, &status, allows_eviction)).map_err(unchanged)?;
 
     let restoring = async {
-        let expired = restore_data(&mut client, &archive, existing, progress).await?;
+        let loaded = restore_data(&mut client, &archive, &rules, existing, progress).await?;
         manifest.restore_settings(&mut client).await?;
-        Ok((expired, manifest.restore_users(&mut client).await?))
+        // The users come last, so that a failed restore can be repeated with the same password.
+        loaded.census.check(loaded.evictions, allows_eviction)?;
+        if !loaded.refused_indexes.is_empty() {
+            return Err(failed(format!("left out: {}", loaded.refused_indexes.join(", "))));
+        }
+        Ok((loaded.census, manifest.restore_users(&mut client).await?))
     };
-    let (expired, users) = Signals::new()?.interrupt(restoring, "interrupted").await.map_err(incomplete)?;
+    let (census, users) = Signals::new()?.interrupt(restoring, "interrupted").await.map_err(incomplete)?;
     progress.end();
 
     manifest.replaced_settings(&status).for_each(|text| note(&text));
-    if let Some(partitions) = &archive.only_partitions {
-        note(&format!(
-            "this checkpoint holds only some partitions of its cluster: {partitions:?}. Restore the checkpoints of the other \
-             nodes with --merge"
-        ));
-    }
-    if !users.replaced.is_empty() {
-        note(&format!("these users now have the passwords and rules of the backup: {}", users.replaced.join(", ")));
-    }
-    if keeps_access && !manifest.users.is_empty() {
-        let names: Vec<_> = manifest.users.keys().map(|name| name.0.escape_ascii().to_string()).collect();
-        note(&format!("these users were created from the backup: {}", names.join(", ")));
-    }
-    if !skipped.is_empty() {
-        note(&format!("these users differ from the backup, and stay as they are: {}", skipped.join(", ")));
-    }
-    if !users.kept.is_empty() && !keeps_access {
-        note(&format!("these users are not in the backup, and stay: {}", users.kept.join(", ")));
-    }
-    let (keys, libraries) = (archive.keys - expired, archive.libraries.len());
+    write_notes(&archive, &users, &skipped, keeps_access);
+    let Census { expired, missing: evicted, .. } = census;
+    let (keys, libraries) = (archive.keys - expired - evicted, archive.libraries.len());
     let (user_count, settings) = (manifest.users.len(), manifest.settings.len());
     match remote.json {
         true => say(json!({
             "keys": keys, "expired": expired, "libraries": libraries, "users": user_count, "settings": settings,
             "users_replaced": users.replaced, "users_kept": users.kept, "only_partitions": archive.only_partitions,
-            "users_skipped": skipped, "indexes": manifest.indexes.len(),
+            "users_skipped": skipped, "indexes": manifest.indexes.len(), "evicted": evicted,
         })),
         false => say(format_args!(
-            "restored {} (keys: {keys}, expired and left out: {expired}, function libraries: {libraries}, {})",
+            "restored {} (keys: {keys}, expired and left out: {expired}, {}function libraries: {libraries}, {})",
             if path == Path::new("-") { "the backup".to_owned() } else { shown(path) },
+            if evicted > 0 { format!("evicted: {evicted}, ") } else { String::new() },
             manifest.counts()
         )),
     }
@@ -100,38 +94,60 @@ async fn existing(remote: &Remote, matches: &ArgMatches) -> Existing {
     }
 }
 
-/// Stores indexes, functions and keys, and checks that all have stayed. Returns how many keys had expired.
+/// What [`restore_data`] has found.
+struct Loaded {
+    census: Census,
+    /// The evictions that the nodes have counted meanwhile, if they report them. Existing keys show only here.
+    evictions: Option<u64>,
+    refused_indexes: Vec<String>,
+}
+
+/// Stores the eviction rules, indexes, functions and keys, and looks which keys have stayed.
 async fn restore_data(
     client: &mut ClusterClient,
     archive: &Archive,
+    rules: &MemoryRules,
     existing: Existing,
     progress: &Progress,
-) -> Result<u64, ExitError> {
+) -> Result<Loaded, ExitError> {
     if existing == Existing::Flush {
         client.call(&[b"FLUSHALL"]).await?;
         client.call(&[b"FUNCTION", b"FLUSH"]).await?;
     }
-    // The check below covers only the file's keys, so evictions of existing keys show only in the nodes' counters.
-    let evictions = if existing == Existing::Merge { Some(client.evictions().await) } else { None };
+    let before = client.evictions().await;
+    rules.apply(client).await?;
     let bar = |title| move |keys| progress.show_bar(title, keys, archive.keys, format_args!("{keys} keys"));
     // Indexes come first, so that the checks below see the effect of their memory.
-    let refused = indexes::add(client, &archive.manifest.indexes(), true).await?;
-    let expired = load(client, archive, bar("restoring")).await?;
-    let missing = count_missing(client, archive, bar("checking")).await?;
-    if missing > 0 {
-        return Err(failed(format!(
-            "{missing} of {} keys are gone again. Unless clients deleted them, they were evicted: raise maxmemory",
-            archive.keys
-        )));
+    let refused_indexes = indexes::add(client, &archive.manifest.indexes(), true).await?;
+    load(client, archive, bar("restoring")).await?;
+    let census = Census::take(client, archive, rules, bar("checking")).await?;
+    let after = client.evictions().await;
+    let counts = after.iter().filter_map(|(node, count)| count.checked_sub(*before.get(node)?));
+    Ok(Loaded { census, evictions: counts.reduce(|sum, count| sum + count), refused_indexes })
+}
+
+/// Tells the operator about a partial checkpoint, and about users. `skipped` ones were left as they are.
+fn write_notes(archive: &Archive, users: &RestoredUsers, skipped: &[String], keeps_access: bool) {
+    let manifest = &archive.manifest;
+    if let Some(partitions) = &archive.only_partitions {
+        note(&format!(
+            "this checkpoint holds only some partitions of its cluster: {partitions:?}. Restore the checkpoints of the other \
+             nodes with --merge"
+        ));
     }
-    if let Some(before) = evictions {
-        let after = client.evictions().await;
-        let evicted: u64 = after.iter().filter_map(|(node, count)| count.checked_sub(*before.get(node)?)).sum();
-        if evicted > 0 {
-            return Err(failed(format!("{evicted} other keys were evicted meanwhile: raise maxmemory")));
-        }
+    if !users.replaced.is_empty() {
+        note(&format!("these users now have the passwords and rules of the backup: {}", users.replaced.join(", ")));
     }
-    if refused.is_empty() { Ok(expired) } else { Err(failed(format!("left out: {}", refused.join(", ")))) }
+    if keeps_access && !manifest.users.is_empty() {
+        let names: Vec<_> = manifest.users.keys().map(|name| name.0.escape_ascii().to_string()).collect();
+        note(&format!("these users were created from the backup: {}", names.join(", ")));
+    }
+    if !skipped.is_empty() {
+        note(&format!("these users differ from the backup, and stay as they are: {}", skipped.join(", ")));
+    }
+    if !users.kept.is_empty() && !keeps_access {
+        note(&format!("these users are not in the backup, and stay: {}", users.kept.join(", ")));
+    }
 }
 
 fn note(text: &str) {

@@ -56,9 +56,9 @@ pub(super) static CHANGES: CommandSpec = CommandSpec {
     name: "changes",
     arity: Arity::AtLeast(3),
     since: "0.4.0",
-    usage: "<POLL cursor | <READ | FETCH> [database key [database key ...]] | SLICE database key cursor>",
+    usage: "<POLL cursor | <READ | FETCH> [database key [database key ...]] | SLICE database key cursor | ADVANCE mirror position>",
     flags: ADMIN.union(Flags::NO_MULTI),
-    summary: "List the keys that have changed since a cursor, which begins as 0, or read keys with their deadlines; FETCH leaves large values to SLICE. `larder export` and `larder compare` send these; the format of the replies is internal.",
+    summary: "List the keys that have changed since a cursor, which begins as 0, or read keys with their deadlines; FETCH leaves large values to SLICE. ADVANCE shows whether the cluster has returned to older files. `larder export` and `larder compare` send these; the format of the replies is internal.",
     complexity: "O(N), N partitions and bytes",
     handler: Handler::Control(Control::Changes),
     ..LARDER_ROW

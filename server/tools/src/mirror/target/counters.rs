@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const MEMBERS_PERIOD: Duration = Duration::from_secs(5);
+const MEMBERS_PERIOD: Duration = Duration::from_millis(1500);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Servers before Redis 7 take one section at a time.
 const SECTIONS: [&str; 4] = ["server", "stats", "commandstats", "memory"];
@@ -24,7 +24,9 @@ const ABSENT_AFTER: Duration = Duration::from_secs(15);
 static WRITES: LazyLock<HashSet<&'static str>> = LazyLock::new(|| {
     let writes = table::named().iter().filter(|(_, spec)| spec.flags.contains(Flags::WRITE) && !spec.runs_scripts);
     let names = writes.flat_map(|(name, _)| [name.as_str(), name.split('|').next().unwrap_or_default()]);
-    names.filter(|name| !name.starts_with("ft.") && !name.starts_with("function")).collect()
+    // A Redis Cluster sends MIGRATE and RESTORE-ASKING itself, when it moves a slot.
+    let is_exempt = |name: &str| ["ft.", "function", "migrate", "restore-asking"].iter().any(|it| name.starts_with(it));
+    names.filter(|name| !is_exempt(name)).collect()
 });
 
 /// How many of these commands a server counts as writes.

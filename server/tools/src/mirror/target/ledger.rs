@@ -1,7 +1,8 @@
 //! Distinguishes a mirror's own writes at its target from those of clients (*foreign* writes).
 //!
 //! The *ledger*, stored in the marker, has the number of write calls that each server should report. Each mirror
-//! transaction adds its own. While the source answers, foreign calls are added, too, and the marker records their time.
+//! transaction adds its own. While the source answers, differences that prove nothing, as after a restart, are added,
+//! too.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

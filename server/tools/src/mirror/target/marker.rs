@@ -1,7 +1,7 @@
 //! The value of the marker key, and the rules by which a mirror may take a target.
 
 use super::ledger::{LONG_ABSENCE, Ledger, Objection, Reading};
-use crate::endpoint::model::{Error, Identity, Key, Result, Scope, Store};
+use crate::endpoint::model::{Error, Identity, Key, Position, Result, Scope, Store};
 use crate::endpoint::{Cursor, Endpoint};
 use larder_base::clock;
 use serde::{Deserialize, Serialize};
@@ -9,8 +9,6 @@ use std::time::Duration;
 
 /// Maximum downtime after which a mirror may resume although the target's counters were lost.
 const UNPROVEN_AGE_MAX: Duration = Duration::from_secs(60);
-/// Client writes this shortly before the source became unreachable may be from clients that had already failed over.
-const RECENT_MS: u64 = 60_000;
 
 /// The source, scope and flags with which a mirror claims its target.
 #[derive(Debug, Clone)]
@@ -48,8 +46,8 @@ pub struct Marker {
     /// Whether the target lacks keys regardless of lag, and whether only protected keys are copied.
     pub is_incomplete: bool,
     pub is_protected_only: bool,
-    /// When clients have last written while the source answered.
-    pub written_ms: Option<u64>,
+    /// The source's position when the mirror last advanced it.
+    pub position: Position,
 }
 
 impl Marker {
@@ -57,15 +55,9 @@ impl Marker {
         Scope { database: self.database, prefix: self.prefix.clone().into() }
     }
 
-    /// Whether clients wrote to the target shortly before the last renewal of the mirror lease.
-    pub(super) fn has_recent_writes(&self) -> bool {
-        self.written_ms.is_some_and(|at_ms| self.renewed_ms < at_ms.saturating_add(RECENT_MS))
-    }
-
     /// Why clients may have moved here, if the source or the mirror was away.
     pub(super) fn objection(&self, reading: &Reading, is_absence_long: bool) -> Option<Objection> {
-        let recent = self.has_recent_writes().then_some(Objection::Writes);
-        recent.or_else(|| self.writes.judge(reading).objection(self.is_shared, is_absence_long))
+        self.writes.judge(reading).objection(self.is_shared, is_absence_long)
     }
 
     /// Time since a mirror last renewed the marker, by this machine's clock.
@@ -76,10 +68,13 @@ impl Marker {
 
 /// The fatal error with which a mirror stops because clients use, or may use, its target.
 pub(super) fn in_use(target: &Endpoint, objection: Objection) -> Error {
-    let verb = if objection == Objection::Writes { "have" } else { "may have" };
+    let why = match objection {
+        Objection::Writes => "clients have written there",
+        Objection::Doubt => "clients may have written there",
+    };
     Error::Fatal(format!(
-        "{target} is left as it is: clients {verb} written there, and the source or the mirror was away. To keep it \
-         as the primary, run `larder promote` with its URL. To overwrite it, start again with --replace"
+        "{target} is left as it is: {why}. To keep it as the primary, run `larder promote` with its URL. To overwrite \
+         it, stop those clients, and start again with --replace"
     ))
 }
 
@@ -143,7 +138,9 @@ impl Claim {
             None => false,
         };
         let (database, prefix) = (self.scope.database, String::from_utf8_lossy(&self.scope.prefix).into_owned());
+        let resumed = found.filter(|_| !self.accept_loss).map(|found| found.position);
         Ok(Marker {
+            position: resumed.filter(|position| position.number > 0).unwrap_or_else(Position::first),
             source,
             losses,
             database,

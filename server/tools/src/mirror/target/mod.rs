@@ -16,7 +16,6 @@ use self::counters::Counters;
 use self::fence::Fence;
 use self::ledger::{LONG_ABSENCE, Ledger, Objection};
 use self::marker::{first_key, in_use};
-use self::parts::Parts;
 use self::payload::Dialect;
 use super::sink::{ABSENCE_MIN, Contact, Definitions, Health, Sink, Written};
 use crate::endpoint::link::command;
@@ -24,6 +23,7 @@ use crate::endpoint::markers::{LEASE_KEY, MARKER_KEY};
 use crate::endpoint::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Tolerance, Update};
 use crate::endpoint::{Cursor, Endpoint};
 use crate::indexes::Indexes;
+use crate::parts::Parts;
 use bytes::Bytes;
 use larder_base::clock;
 use std::hash::{BuildHasher, RandomState};
@@ -40,7 +40,6 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Write calls that the counters show beyond the ledger. They are added to it once the source answers a later poll.
 struct Excess {
     calls: Vec<(String, i64)>,
-    is_foreign: bool,
     read_at: Instant,
 }
 
@@ -182,25 +181,31 @@ impl MirrorTarget {
         Ok(())
     }
 
-    /// Judges by the target's write counters whether clients may have moved there while the source was unreachable.
+    /// Judges by the target's write counters whether clients have written there, or may have moved there while the
+    /// source was unreachable.
     async fn judge_writes(&mut self, source: Contact) -> Result<Option<Objection>> {
         let was_away = source.absence >= ABSENCE_MIN;
         let marker = &mut self.fence.marker;
         let is_confirmed = |excess: &mut Excess| !was_away && excess.read_at.elapsed() > source.silence;
-        if let Some(Excess { calls, is_foreign, .. }) = self.excess.take_if(is_confirmed) {
-            marker.written_ms = is_foreign.then(clock::unix_ms).or(marker.written_ms);
+        if let Some(Excess { calls, .. }) = self.excess.take_if(is_confirmed) {
             calls.into_iter().for_each(|(process, calls)| marker.writes.add(process, calls));
             marker.writes.retain(|process| self.counters.is_present(process));
         }
-        let waits = std::mem::take(&mut self.fence.has_run_script) || was_away;
+        // A script's writes have moved between the nodes' counters, which only the complete reading below shows.
+        self.excess.take_if(|_| self.fence.has_run_script);
+        let waits = std::mem::take(&mut self.fence.has_run_script) || was_away || source.is_repairing;
         // Read through the writing connection, so that its node's counters are current, not from a background query.
         let reading = self.counters.read(&mut self.fence.endpoint, waits).await?;
+        let has_writers = match marker.is_shared || reading.calls.is_empty() {
+            true => source.has_unexplained_change,
+            false => marker.writes.proves_foreign_writes(&reading),
+        };
+        if has_writers {
+            return Ok(Some(Objection::Writes));
+        }
         if !was_away {
-            self.excess.get_or_insert_with(|| Excess {
-                calls: marker.writes.excess(&reading),
-                is_foreign: !marker.is_shared && marker.writes.proves_foreign_writes(&reading),
-                read_at: Instant::now(),
-            });
+            let calls = marker.writes.excess(&reading);
+            self.excess.get_or_insert_with(|| Excess { calls, read_at: Instant::now() });
             return Ok(None);
         }
         Ok(marker.objection(&reading, source.absence >= LONG_ABSENCE))
@@ -333,9 +338,12 @@ impl Sink for MirrorTarget {
         if let Some(objection) = objection
             && (objection == Objection::Writes || self.doubted.is_some_and(|since| since.elapsed() > DOUBT_TIMEOUT))
         {
-            // A promotion is a foreign write, too.
+            // A promotion or a flush is a foreign write, too. After a flush, there is nothing to erase.
             if self.fence.ask(vec![command!["EXISTS", MARKER_KEY]]).await?.as_i64() == Some(0) {
-                self.check_emptied(false).await?;
+                self.fence.marker.is_in_use = false;
+                Box::pin(self.acquire()).await?;
+                self.hold().await?;
+                return Err(Error::Transient(format!("{} was flushed", self.reader)));
             }
             return Err(in_use(&self.reader, objection));
         }
@@ -343,10 +351,11 @@ impl Sink for MirrorTarget {
         self.hold().await?;
         self.fence.marker.synced_ms = source.lag.map(|lag| clock::unix_ms().saturating_sub(lag.as_millis() as u64));
         self.fence.marker.is_incomplete = source.is_incomplete;
+        self.fence.marker.position = source.position.unwrap_or(self.fence.marker.position);
         self.fence.renew().await?;
         match objection {
             Some(_) => Err(Error::Transient(format!("{} does not show that no client has written there", self.reader))),
-            None => Ok(Health { has_writers: self.fence.marker.has_recent_writes(), ..self.counters.health() }),
+            None => Ok(Health { position: self.fence.marker.position, ..self.counters.health() }),
         }
     }
 }

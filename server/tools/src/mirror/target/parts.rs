@@ -1,76 +1,12 @@
-//! Builds a large collection at the target in chunks, under a temporary name, and then renames it.
+//! Builds a large collection at the target in [`Parts`], and then renames it.
 
 use super::MirrorTarget;
-use super::payload::{self, OVERHEAD_BYTES, body};
-use crate::endpoint::link::{Command, command};
-use crate::endpoint::markers::PART_PREFIX;
+use super::payload;
+use crate::endpoint::link::command;
 use crate::endpoint::model::{Item, Key, Result};
 use crate::mirror::sink::Written;
-use bytes::Bytes;
+use crate::parts::{Parts, expiry};
 use larder_client::Value;
-use larder_protocol::slot_of;
-use larder_rdb::{self as rdb, Malformed, Reader, valkey};
-
-const PART_BYTES: usize = 512 << 10;
-/// TTL of the temporary key, so that an unfinished value expires if its mirror dies.
-const PART_TTL_MS: &str = "60000";
-
-/// The elements of a collection that have yet to be written.
-pub struct Parts {
-    name: String,
-    verb: &'static str,
-    has_field_ttls: bool,
-    left: u64,
-    rest: Bytes,
-    is_begun: bool,
-}
-
-impl Parts {
-    /// Parses a list, set, sorted set or hash. Fails for other types, and for encodings that Larder does not write.
-    fn of(key: &Key, payload: &Bytes) -> std::result::Result<Self, Malformed> {
-        let timed = valkey::translated(body(payload))?.map(Bytes::from);
-        let has_field_ttls = timed.is_some();
-        let value = timed.unwrap_or_else(|| payload.slice_ref(body(payload)));
-        let mut reader = Reader::new(&value);
-        let verb = match reader.byte()? {
-            rdb::TYPE_LIST => "RPUSH",
-            rdb::TYPE_SET => "SADD",
-            rdb::TYPE_SORTED_SET => "ZADD",
-            kind if kind == rdb::TYPE_HASH || has_field_ttls => "HSET",
-            _ => return Err(Malformed),
-        };
-        let (left, slot) = (reader.length()?, slot_of(&key.name));
-        let tag = (0..u32::MAX).find(|tag| slot_of(tag.to_string().as_bytes()) == slot).unwrap_or_default();
-        let (name, rest) = (format!("{PART_PREFIX}{tag}}}"), value.slice_ref(reader.rest()));
-        Ok(Self { name, verb, has_field_ttls, left, rest, is_begun: false })
-    }
-
-    /// The commands that add the next elements. Fails for an element above `argument_bytes`.
-    fn next(&mut self, argument_bytes: usize) -> std::result::Result<Vec<Command>, Malformed> {
-        let (name, mut reader) = (&self.name, Reader::new(&self.rest));
-        let (mut part, mut bytes) = (vec![command![self.verb, name]], 0);
-        while self.left > 0 && bytes < PART_BYTES {
-            let mut words = Vec::new();
-            for _ in 0..if self.verb == "HSET" { 2 } else { 1 } {
-                let word = Some(reader.string()?).filter(|word| word.len() <= argument_bytes).ok_or(Malformed)?;
-                bytes += word.len() + OVERHEAD_BYTES;
-                words.push(Bytes::from(word.into_owned()));
-            }
-            if self.verb == "ZADD" {
-                words.insert(0, format!("{:e}", reader.double()?).into());
-            } else if self.has_field_ttls {
-                let at = reader.milliseconds()?;
-                part.extend(
-                    (at != u64::MAX).then(|| command!["HPEXPIREAT", name, at.to_string(), "FIELDS", "1", words[0]]),
-                );
-            }
-            part[0].extend(words);
-            self.left -= 1;
-        }
-        self.rest = self.rest.slice_ref(reader.rest());
-        Ok(part)
-    }
-}
 
 impl MirrorTarget {
     /// A step of [`Sink::write_part`](crate::mirror::sink::Sink::write_part). If a chunk fails, the value is sent whole
@@ -81,7 +17,7 @@ impl MirrorTarget {
         item: &Item,
         parts: Option<Parts>,
     ) -> Result<Option<Written>> {
-        let parts = parts.or_else(|| Parts::of(key, &item.payload).ok());
+        let parts = parts.or_else(|| Parts::of(&key.name, &item.payload, 0).ok());
         if let (Some(mut parts), true) = (parts, self.fence.endpoint.has_database(key.database).await?) {
             match self.add_part(key, item, &mut parts).await? {
                 None => {
@@ -97,7 +33,7 @@ impl MirrorTarget {
 
     /// Writes a value that the target does not take in one argument.
     pub(super) async fn write_in_parts(&mut self, key: &Key, item: &Item) -> Result<Written> {
-        let Ok(mut parts) = Parts::of(key, &item.payload) else { return Ok(self.too_long()) };
+        let Ok(mut parts) = Parts::of(&key.name, &item.payload, 0) else { return Ok(self.too_long()) };
         // Another value that is being assembled may have the same temporary name.
         self.parts.take_if(|other| other.name == parts.name);
         loop {
@@ -118,12 +54,10 @@ impl MirrorTarget {
 
     /// Writes the next chunk, or renames the complete value. Returns `None` while there is more to do.
     async fn add_part(&mut self, key: &Key, item: &Item, parts: &mut Parts) -> Result<Option<Written>> {
-        let (name, is_last, is_begun) =
-            (parts.name.clone(), parts.left == 0, std::mem::replace(&mut parts.is_begun, true));
-        let prolong = command!["PEXPIRE", name, PART_TTL_MS];
-        let mut commands = vec![if is_begun { prolong.clone() } else { command!["UNLINK", name] }];
+        let (name, is_last, is_begun) = (parts.name.clone(), parts.is_done(), parts.is_begun);
+        let mut commands;
         if is_last {
-            commands.push(payload::expiry(name.as_bytes(), item));
+            commands = vec![parts.renewal(), expiry(name.as_bytes(), item.deadline_ms)];
             // UNLINK first, since RENAME would block all clients while it frees the old value. Not at a sharded target,
             // where no transaction hides the missing key.
             commands.extend((!self.fence.is_sharded).then(|| command!["UNLINK", key.name]));
@@ -131,7 +65,7 @@ impl MirrorTarget {
             commands.extend(self.dialect.blessing(key, item));
         } else {
             let Ok(part) = parts.next(self.dialect.argument_bytes) else { return Ok(Some(self.too_long())) };
-            commands.extend(part.into_iter().chain([prolong]));
+            commands = part;
         }
         let replies = self.send(vec![(key, commands)]).await?.remove(0);
         let failure = match self.outcome(&replies)? {

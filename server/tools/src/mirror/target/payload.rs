@@ -2,16 +2,14 @@
 
 use crate::endpoint::link::{Command, command};
 use crate::endpoint::model::{Item, Key};
+use crate::parts::body;
 use bytes::Bytes;
 use larder_keyspace::collections::stream::elements_of;
 use larder_rdb::stream::Stream;
 use larder_rdb::{self as rdb, Reader, Writer, module, rewrite, valkey};
 
-const FOOTER_BYTES: usize = 10;
 const VERSION_OF_REDIS_6: u16 = 9;
 const VERSION_OF_VALKEY_9: u16 = 80;
-/// Assumed overhead per command argument, for size limits.
-pub const OVERHEAD_BYTES: usize = 16;
 
 /// What a target accepts.
 #[derive(Debug, Default, Clone, Copy)]
@@ -53,15 +51,6 @@ impl Dialect {
         let change = if item.attributes.filter(|_| self.has_blessings)?.is_blessed { "SET" } else { "CLEAR" };
         Some(command!["BLESS", change, key.name, "NO-EVICT"])
     }
-}
-
-/// The command that gives an existing key the TTL of an item.
-pub fn expiry(name: &[u8], item: &Item) -> Command {
-    item.deadline_ms.map_or(command!["PERSIST", name], |at| command!["PEXPIREAT", name, at.to_string()])
-}
-
-pub fn body(payload: &[u8]) -> &[u8] {
-    &payload[..payload.len().saturating_sub(FOOTER_BYTES)]
 }
 
 /// The payload of one of Larder's values, if Redis 6 has its type.

@@ -4,9 +4,9 @@
 //! commands without a transaction. After any unexpected reply, the key is copied whole.
 
 use super::MirrorTarget;
-use super::payload::{body, expiry};
 use crate::endpoint::link::{Command, Reply, command};
 use crate::endpoint::model::{Base, Key, Result, Update};
+use crate::parts::{body, expiry, id_text as text};
 use bytes::Bytes;
 use larder_client::Value;
 use larder_keyspace::collections::stream::StreamId;
@@ -45,10 +45,6 @@ impl Script {
         };
         replies.len() == self.0.len() && self.0.iter().zip(replies).all(fits)
     }
-}
-
-fn text((ms, sequence): Id) -> String {
-    format!("{ms}-{sequence}")
 }
 
 fn text_of_id(id: &StreamId) -> String {
@@ -123,7 +119,7 @@ impl MirrorTarget {
                 }
             }
         }
-        script.add(expiry(name, &update.item));
+        script.add(expiry(name, update.item.deadline_ms));
         self.dialect.blessing(key, &update.item).into_iter().for_each(|command| script.add(command));
         script.0.push((length_command(key, &update.patch), length));
         Some(script)

@@ -1,10 +1,11 @@
 //! Writes keys and function libraries through the fence.
 
 use super::MirrorTarget;
-use super::payload::{self, OVERHEAD_BYTES};
+use super::payload;
 use crate::endpoint::link::{Command, Reply, command, is_unavailable};
 use crate::endpoint::model::{Error, Item, Key, Result, Scope};
 use crate::mirror::sink::Written;
+use crate::parts::OVERHEAD_BYTES;
 use bytes::Bytes;
 
 /// Payload size limits of successive attempts. A full target refuses a transaction as a whole, so it is retried with
