@@ -135,13 +135,37 @@ fn a_pod_reads_its_password_from_the_file_if_it_has_one() {
     }
 }
 
+fn backup_stand_in(verdict: &str, summary: &str) -> String {
+    format!("if [ $1 = --verify ]; then {verdict}; else touch $1; echo '{{{summary}}}'; fi")
+}
+
+#[test]
+fn the_last_backup_from_before_a_loss_is_never_deleted() {
+    let pod = Pod::new(None);
+    // The stand-in for `date` names each backup after its day.
+    fs::remove_file(pod.0.path().join("date")).unwrap();
+    let script = fs::read_to_string(pod.0.path().join("chart/backup")).unwrap();
+    pod.write("chart/backup", &format!("date() {{ echo 202001${{DAY}}T000000Z; }}\n{script}"));
+    let days = [("a-0", 100), ("a-0", 90), ("a-1", 90), ("a-1", 90), ("b-1", 90), ("b-1", 1), ("b-1", 1), ("b-1", 80)];
+    let known = days.map(|(history, keys)| format!(r#""history":"{history}","keys":{keys}"#));
+    let unknown = r#""history":null,"keys":80"#.to_owned();
+    for (summary, day) in known.iter().chain([&unknown, &known[7], &known[7], &known[7]]).zip(10..) {
+        pod.write("backup", &backup_stand_in("true", summary));
+        let (is_done, output) = pod.run_with("backup", &[("KEEP", "2"), ("DAY", &day.to_string())]);
+        assert!(is_done, "{output}");
+    }
+    let kept = (10..22).filter(|day| pod.0.path().join(format!("a.n-202001{day}T000000Z.backup")).exists());
+    assert_eq!(Vec::from_iter(kept), [11, 13, 14, 17, 18, 20, 21]);
+}
+
 #[test]
 fn only_a_verified_backup_replaces_older_ones_of_its_release() {
     let earlier = ["a.n-20200101T000000Z.backup", "a.n-20200102T000000Z.backup", "a.n-2-20190101T000000Z.backup"];
     for (verdict, restored, is_done) in [("true", "", true), ("false", "", false), ("true", "pending", false)] {
         let pod = Pod::new(None);
         earlier.iter().for_each(|name| pod.write(name, ""));
-        pod.write("backup", &format!("if [ $1 = --verify ]; then {verdict}; else touch $1; fi"));
+        pod.write(".a.n.last", &format!("{} 5 c-0\n", earlier[1]));
+        pod.write("backup", &backup_stand_in(verdict, r#""history":"c-0","keys":5"#));
         assert_eq!(pod.run_with("backup", &[("KEEP", "2"), ("RESTORED", restored)]).0, is_done);
         assert_eq!(earlier.map(|name| pod.0.path().join(name).exists()), [!is_done, true, true]);
     }

@@ -60,6 +60,7 @@ async fn write(remote: &mut Remote, path: &Path, pipe: Option<File>, progress: &
     check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
         .map_err(failed)?;
     let mut file = pipe.map_or_else(|| FileWriter::create_private(path), FileWriter::stream).map_err(unwritten)?;
+    let history = client.history().await;
     let manifest = Manifest::of_cluster(&mut client, &status).await?;
     manifest.write(&mut file).map_err(unwritten)?;
     let libraries = dump_libraries(&mut client, &mut file).await?;
@@ -68,11 +69,13 @@ async fn write(remote: &mut Remote, path: &Path, pipe: Option<File>, progress: &
     let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
     file.finish().map_err(unwritten)?;
     progress.end();
+    // After a loss during the backup, it is unknown on which side of that the file is.
+    let is_unbroken = remote.json && history == client.history().await;
     let (users, settings, counts) = (manifest.users.len(), manifest.settings.len(), manifest.counts());
     let summary = match remote.json {
         true => json!({
             "file": path.to_string_lossy(), "keys": keys, "libraries": libraries, "users": users, "settings": settings,
-            "indexes": manifest.indexes.len(),
+            "indexes": manifest.indexes.len(), "history": history.filter(|_| is_unbroken),
         })
         .to_string(),
         false => format!(
