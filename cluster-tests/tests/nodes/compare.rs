@@ -60,8 +60,7 @@ fn planted_differences_are_found_and_encodings_are_not() {
     run(&mut there, "SET held v PXAT 9000000000000");
     run(&mut here, &format!("SET held v PXAT {}", 9_000_000_000_000u64 + (1 << 45)));
     assert_eq!(compare(&redis, &cluster, "").0, 1, "no import will release it");
-    let mut import = cluster[0].connect().unwrap();
-    run(&mut import, "SUBSCRIBE __larder__:ttls-held");
+    run(&mut here, "LARDER FOLLOWER WRITE; LARDER FOLLOWER BEGIN import");
     run(&mut here, "CACHE.SET tagged v EX 3600 TAGS 1 t");
     let (code, report) = compare(&redis, &cluster, "");
     assert_eq!(json!([code, report["equal"], report["keys"], report["omitted"]]), json!([0, true, 21, 1]), "{report}");

@@ -6,6 +6,7 @@ mod files;
 mod first_start;
 mod indexes;
 mod modules;
+mod read_only;
 mod topologies;
 mod ttls;
 mod without_psync;
@@ -158,6 +159,10 @@ fn wait_for_number(client: &mut Client, command: &str, expected: i64) {
     });
 }
 
+fn wait_for_text(client: &mut Client, command: &str, expected: &str) {
+    wait_until(command, TIMEOUT, || Some(client.say(command)).filter(|it| !it.contains(expected)).map_or(Ok(()), Err));
+}
+
 /// Commands as clients send them, and as an AOF has them.
 fn encoded(writes: &[&str]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -242,7 +247,8 @@ fn a_switch_over_fails_if_functions_differ() {
         return leave_out("redis-server 7");
     }
     let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
-    assert_eq!(cluster[0].connect().unwrap().words("FUNCTION DELETE one").unwrap().text(), "OK");
+    let mut here = cluster[0].connect().unwrap();
+    assert_eq!((here.say("LARDER FOLLOWER WRITE"), here.say("FUNCTION DELETE one")), ("OK".into(), "OK".into()));
     assert_ends(following.switch_over(), 1, "function libraries that are missing here or differ: 1");
 }
 
@@ -316,7 +322,8 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
                             let head = format!("+FULLRESYNC {} 0\r\n${}\r\n", "a".repeat(40), file.len());
                             [head.as_bytes(), &file, &writes].concat()
                         }
-                        "psync2" | "INFO" | "PING" => b"+OK\r\n".to_vec(),
+                        "psync2" | "PING" => b"+OK\r\n".to_vec(),
+                        "INFO" => b"$11\r\nrole:master\r\n".to_vec(),
                         "ACL" => b"*0\r\n".to_vec(),
                         "FT._LIST" => b"-NOPERM\r\n".to_vec(),
                         "PUBSUB" | "CLUSTER" | "CLIENT" | "LARDER" => b"-ERR unknown command\r\n".to_vec(),

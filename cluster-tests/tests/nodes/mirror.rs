@@ -435,7 +435,7 @@ fn the_change_feed_needs_the_permission_to_read_all_keys() {
         assert_eq!(run(target, "DBSIZE"), Value::Integer(0));
     }
     // The rules that the manual gives.
-    let rules = "%R~* +@read +@connection +info +time +function|list +pubsub|numsub \
+    let rules = "%R~* +@read +@connection +info +time +function|list \
         +larder|status +larder|changes +larder|mirror +larder|indexes";
     run(source, &format!("ACL SETUSER mirror reset on >secret {rules}"));
     assert_ends(Mirror::start(source, target, &login).finish(), 0, "caught_up");

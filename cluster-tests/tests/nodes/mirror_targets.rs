@@ -46,7 +46,7 @@ fn end_lease(address: SocketAddr) {
 }
 
 async fn connect(address: SocketAddr) -> Endpoint {
-    let server = Server { address: address.to_string().parse().unwrap(), options: Options::default(), tls: None };
+    let server = Server::new(address.to_string().parse().unwrap(), Options::default(), None);
     settled!(Endpoint::connect(Origin { server: server.clone(), master_name: None })).unwrap()
 }
 

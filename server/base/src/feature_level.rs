@@ -162,6 +162,8 @@ impl FeatureLevel {
     pub const SAFETY_SETTINGS: Self = Self(6);
     /// The metadata group keeps the positions of mirrors.
     pub const MIRROR_POSITIONS: Self = Self(6);
+    /// A follower of another server has a lease at every node, and leaders release the TTLs that it has held.
+    pub const FOLLOWER_LEASE: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

@@ -28,9 +28,15 @@ pub const REPLY_BYTES_MAX: usize = 1 << 30;
 /// hint: the partition is locked meanwhile.
 pub const SCAN_COUNT_MAX: usize = 10_000;
 
-/// Expiry times that a migration holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is
-/// earlier by the start of this range (`tools::import::expiry`).
+/// Expiry times that an import holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is
+/// earlier by the start of this range (`keyspace::held`).
 pub const HELD_EXPIRY_MS: std::ops::Range<u64> = (1 << 45)..(1 << 45) + (1 << 44);
+
+/// The true expiry time behind a held one; `None` if `at_ms` is not held.
+#[inline]
+pub fn true_expiry_ms(at_ms: u64) -> Option<u64> {
+    HELD_EXPIRY_MS.contains(&at_ms).then(|| at_ms - HELD_EXPIRY_MS.start)
+}
 
 /// Most keys that a distributed transaction may fetch to its coordinator.
 pub const TRANSACTION_KEYS_MAX: usize = 1_000_000;

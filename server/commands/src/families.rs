@@ -92,6 +92,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT_VOLATILE,
     &evict::EVICT_CACHED,
     &transactional::PUBLISHED,
+    &expire::RELEASE_TTLS,
 ];
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use larder_base::clock;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::node::NodePort;
 use larder_engine::scripting::{busy, propagation};
-use larder_engine::services::cluster_pause;
+use larder_engine::services::{cluster_pause, follower};
 use larder_engine::tracking::redirect;
 use serde::Serialize;
 
@@ -55,7 +55,8 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::GetActivity(question) => node.report_activity(&question),
         PeerRequest::Client(words) => client::run_for_peer(node, &words),
         PeerRequest::Pause(state) => cluster_pause::merge_and_report(node, state),
-        PeerRequest::StopReplicating => flag(node.follow(None, b"").is_ok()),
+        PeerRequest::StopReplicating => flag(node.follow(None, b"", "").is_ok()),
+        PeerRequest::Follower { step, id } => json(&follower::take_here(node, step, &id)),
     }
 }
 

@@ -390,7 +390,7 @@ impl Persistence for StubNode {
 }
 
 impl ExternalReplication for StubNode {
-    fn follow(&self, source: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
+    fn follow(&self, source: Option<(String, u16)>, _: &[u8], _: &str) -> Result<(), String> {
         source.map_or(Ok(()), |_| Err("ERR the stub does not replicate".into()))
     }
 

@@ -33,6 +33,8 @@ const ADVERTISED: &str = "set the advertised addresses with advertise-client and
 const TAKES_OVER: &str = "failover to another replica is always automatic, and takes seconds";
 const NO_PRIMARY: &str = "nodes replicate each other once they have joined a cluster (join). To migrate from a \
     running server, send the command REPLICAOF, or use larder import --follow";
+const READ_ONLY: &str = "With no, REPLICAOF fails: a cluster that follows another server always refuses writes";
+const STALE_DATA: &str = "With no, REPLICAOF fails: a cluster that follows another server always serves reads";
 const STANDARD_ERROR: &str = "logs go to standard error";
 const FOREGROUND: &str = "the process stays in the foreground; it notifies systemd without this setting";
 const NO_SOCKET: &str = "connections use plain TCP or a Unix socket";
@@ -122,8 +124,8 @@ pub(super) const SETTINGS: &[Setting] = &[
     also("slave-ignore-maxmemory", ignored("replica-ignore-maxmemory", YesNo, "yes")),
     also("slave-lazy-flush", ignored("replica-lazy-flush", YesNo, "no")),
     also("slave-priority", ignored("replica-priority", Integer(0, INT), "100")),
-    also("slave-read-only", ignored("replica-read-only", YesNo, "yes")),
-    also("slave-serve-stale-data", ignored("replica-serve-stale-data", YesNo, "yes")),
+    also("slave-read-only", row("replica-read-only", YesNo, "yes", Change::Runtime, READ_ONLY)),
+    also("slave-serve-stale-data", row("replica-serve-stale-data", YesNo, "yes", Change::Runtime, STALE_DATA)),
     ignored("repl-backlog-size", Bytes(1, i64::MAX as u64), "1048576"),
     ignored("repl-backlog-ttl", Integer(0, LONG), "3600"),
     ignored("repl-disable-tcp-nodelay", YesNo, "no"),

@@ -51,7 +51,7 @@ pub enum Rejection {
     TooFewReplicas,
     /// Another node, at this address, serves the slot.
     Moved(Slot, String),
-    /// A write without keys has reached a port that is shown as a replica.
+    /// The cluster follows another server, or a write without keys has reached a port that is shown as a replica.
     ReadOnly,
     /// No leader was found in time.
     Down,

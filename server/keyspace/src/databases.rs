@@ -112,12 +112,13 @@ pub struct DatabaseStats {
 impl DatabaseStats {
     fn of(items: &Items, now: UnixMs) -> Self {
         let expires = items.deadlines.len() as u64;
+        let held_ms = items.deadlines.held() as u128 * u128::from(larder_base::limits::HELD_EXPIRY_MS.start);
         Self {
             keys: items.table.len() as u64,
             expires,
             subexpiry: items.field_deadlines.len() as u64,
             blessed: items.heap.protection.blessed().len() as u64,
-            ttl_sum_ms: items.deadlines.sum().saturating_sub(u128::from(now) * u128::from(expires)),
+            ttl_sum_ms: (items.deadlines.sum() - held_ms).saturating_sub(u128::from(now) * u128::from(expires)),
         }
     }
 
@@ -243,7 +244,7 @@ impl Region {
         some.map(move |(database, items)| (database, DatabaseStats::of(items, now)))
     }
 
-    /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
+    /// The number of items, and of hashes with field deadlines, whose expiry times are [held](crate::held).
     pub fn held_expiries(&self) -> usize {
         let held = larder_base::limits::HELD_EXPIRY_MS;
         let hashes = |items: &Items| {

@@ -232,6 +232,7 @@ pub mod derived;
 mod edits;
 mod eviction;
 mod extent;
+pub mod held;
 pub mod key_history;
 pub mod key_map;
 mod lookup;

@@ -9,7 +9,7 @@ use crate::storage::arena::Ref;
 use crate::storage::chunk::Parts;
 use crate::storage::table::Found;
 use crate::store::{Region, is_expired};
-use crate::{ItemRef, Keyspace, PrefetchQueue, PrefetchStep, ValueRef};
+use crate::{ItemRef, Keyspace, PrefetchQueue, PrefetchStep, ValueRef, held};
 use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::planted::{Bug, planted};
 use larder_protocol::Slot;
@@ -47,7 +47,8 @@ impl Region {
     pub(crate) fn find_live(&self, hash: u64, key: &[u8], now: UnixMs) -> Option<LiveItem> {
         let (place, (at, chunk, parts)) = self.items.find_chunk(hash, key)?;
         let heap = &self.items.heap;
-        let (deadline, last_access) = (parts.deadline(chunk, heap.window), heap.uses.last_access(chunk));
+        let (deadline, last_access) =
+            (parts.deadline(chunk, heap.window).map(held::seen), heap.uses.last_access(chunk));
         let is_hidden =
             is_expired(deadline, now) || (parts.is_collection() || heap.may_hide(parts)) && heap.is_expired(at, now);
         let live = LiveItem { found: Found { place, at }, parts, deadline, last_access };

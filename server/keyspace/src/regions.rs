@@ -578,7 +578,7 @@ impl Keyspace {
         all
     }
 
-    /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
+    /// The number of items, and of hashes with field deadlines, whose expiry times are [held](crate::held).
     pub fn held_expiries(&self) -> usize {
         self.own.held_expiries() + self.others.iter().map(|region| region.held_expiries()).sum::<usize>()
     }

@@ -571,7 +571,7 @@ pub(super) fn victim(database: DatabaseNo, heap: &Heap, at: Ref) -> Victim<'_> {
 }
 
 pub(super) fn is_expired(deadline: Option<UnixMs>, now: UnixMs) -> bool {
-    deadline.is_some_and(|deadline| deadline <= now)
+    deadline.is_some_and(|deadline| crate::held::seen(deadline) <= now)
 }
 
 /// An item's contribution to [`Region::digest`].

@@ -146,7 +146,7 @@ impl TemporaryNode {
         let address = Address::new("127.0.0.1", self.port().ok_or("the process that loads it has not started")?);
         // SAVE takes as long as the disk needs.
         let options = Options { password: Some(self.password.clone()), reply_timeout: None, ..Options::default() };
-        let server = Server { address, options, tls: None };
+        let server = Server::new(address, options, None);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let work = async {
             until_serving(&server).await.map_err(|error| error.to_string())?;

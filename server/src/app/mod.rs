@@ -16,6 +16,7 @@ mod dev;
 mod exposure;
 mod first_load;
 mod freed_memory;
+mod held_ttls;
 mod http_client;
 mod huge_pages;
 mod key_sizes;

@@ -96,7 +96,7 @@ async fn finish(
         node.cluster.member().announce_restart().await;
     }
     // End REPLICAOF first: it would take the closed connections as a reason for a full resync.
-    let _ = node.follow(None, b"");
+    let _ = node.follow(None, b"", "");
     tokio::select! {
         () = signals.repeated_interrupt() => return at_once(),
         _ = server.stop(if all_stop { CONNECTIONS_GRACE_OF_ALL } else { CONNECTIONS_GRACE }) => {}

@@ -343,7 +343,7 @@ impl Persistence for WaitingNode {
 
 impl ExternalReplication for WaitingNode {
     /// REPLICAOF NO ONE succeeds, since the node follows no server.
-    fn follow(&self, source: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
+    fn follow(&self, source: Option<(String, u16)>, _: &[u8], _: &str) -> Result<(), String> {
         source.map_or(Ok(()), |_| Err("ERR this node is not a member of a cluster yet".into()))
     }
 

@@ -65,6 +65,7 @@ pub(super) fn new_node(
         checkpointer,
         activity: Default::default(),
         replica: ReplicaOf::default(),
+        held_ttls: Default::default(),
         sending: SyncSender::default(),
         startup_load: StartupLoad::new(waiting.has_data || waiting.waiting.has_first_load()),
         baseline,
@@ -92,6 +93,8 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.checkpointer.apply_settings();
     node.apply_key_use();
     node.maintenance.set_pause(&node.clients.pause);
+    node.maintenance.set_following(&node.clients.following);
+    node.held_ttls.resume(node);
     // This node may lead already, and must not expire keys while the cluster is paused.
     cluster_pause::synchronize(&**node).await;
     core.spawn(Arc::clone(&node.maintenance).run_compression().boxed());

@@ -172,7 +172,7 @@ fn import() -> Command {
         .args(url_args())
         .arg(flag("accept-loss", "Without PSYNC: resume although the source may have lost data").requires("follow"))
         .arg(
-            flag("finish", "Import nothing, but restore the TTLs that a killed import has left on hold")
+            flag("finish", "Import nothing, but restore TTLs that `larder status` reports as on hold")
                 .conflicts_with_all(["SOURCE", "follow", "replace"]),
         )
 }

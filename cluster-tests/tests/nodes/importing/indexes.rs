@@ -105,7 +105,7 @@ fn indexes_of_a_running_server_are_recreated_or_named() {
     run(&mut here, "FLUSHALL");
     let following = ImportProcess::start_as(refused, source, node, &[]);
     wait_for_indexes(&mut here, &["0/answers=current=newer", "2/late"]);
-    wait_for_number(&mut here, "INCRBY plain 0", 3);
+    wait_for_text(&mut here, "GET plain", "3");
     drop(following);
 }
 

@@ -119,3 +119,43 @@ fn a_replica_that_is_cut_off_is_not_current() {
     assert_ends(import(&url, node, &[]), 1, "cut off");
     assert_ends(larder(node, &["compare", &url]), 1, "cut off");
 }
+
+#[test]
+fn a_cluster_that_hides_its_mode_is_taken_whole_or_not_at_all() {
+    let Ok(redis) = RedisServer::cluster_with(3, &[]) else { return leave_out("redis-server") };
+    let cluster = Cluster::start(1, &[]);
+    let (node, url) = (cluster[0].address(), format!("redis://user:p@{}", redis[0].address()));
+    on_all(&redis, (0..90).map(|number| format!("SET key:{number} v")));
+    for (rules, code, said) in [
+        ("-info", 0, "keys imported: 90;"),
+        ("-cluster|nodes", 1, "only CLUSTER NODES shows"),
+        ("-cluster", 1, "does not name the others"),
+    ] {
+        on_all(&redis, [format!("ACL SETUSER user on >p ~* +@all -info {rules}")].into_iter());
+        assert_ends(import(&url, node, &["--replace"]), code, said);
+    }
+}
+
+#[test]
+fn what_a_server_does_not_show_is_not_assumed() {
+    let hiding = |names: &str| {
+        let renames = names.split(' ').flat_map(|name| ["--rename-command".into(), name.into(), format!("my{name}")]);
+        RedisServer::start_with(false, &Vec::from_iter(renames))
+    };
+    let cluster = Cluster::start(1, &[]);
+    for (hidden, path, code, said) in [
+        ("INFO HELLO CLUSTER", "", 0, "keys imported: 1;"),
+        ("INFO HELLO CLUSTER EXISTS", "", 1, "whether it is a shard"),
+        ("INFO HELLO ROLE", "", 1, "whether it is a replica"),
+        ("INFO SELECT", "", 1, "which databases have keys"),
+        ("INFO SELECT", "/0", 0, "keys imported: 1;"),
+    ] {
+        let Ok(redis) = hiding(hidden) else { return leave_out("redis-server") };
+        assert_eq!(redis.connect().unwrap().say("SET key v"), "OK");
+        assert_ends(
+            import(format!("redis://{}{path}", redis.address()), cluster[0].address(), &["--replace"]),
+            code,
+            said,
+        );
+    }
+}

@@ -50,13 +50,60 @@ fn follow_renewals(client: &mut Client) {
     let renewals = [format!("PEXPIREAT login {LATER_MS}"), format!("HPEXPIREAT hash {LATER_MS} FIELDS 1 f")];
     let source = source_with(records, &[&renewals[0], &renewals[1], "SET last 1"]);
     client.words(&format!("REPLICAOF {} {}", source.ip(), source.port())).unwrap();
-    wait_for_number(client, "EXISTS login old hash last", 4);
+    wait_for_number(client, "EXISTS login hash last", 3);
+    assert_eq!((number(client, "EXISTS old"), number(client, "DBSIZE")), (0, 4));
 }
 
+/// Reads show the true TTLs at any time. Only a write shows that they are not held any more.
 fn wait_for_true_ttls(client: &mut Client) {
-    wait_for_number(client, "PEXPIRETIME login", LATER_MS);
-    wait_for_number(client, "HPEXPIRETIME hash FIELDS 1 f", LATER_MS);
-    wait_for_number(client, "EXISTS old", 0);
+    wait_for_number(client, "DBSIZE", 3);
+    wait_for_release(client);
+    assert_eq!(number(client, "PEXPIRETIME login"), LATER_MS);
+    wait_for_number(client, &format!("HPEXPIREAT hash {} GT FIELDS 1 f", LATER_MS + 1), 1);
+}
+
+fn wait_for_release(client: &mut Client) {
+    wait_for_text(client, "INFO replication", "following:0");
+    wait_for_number(client, &format!("PEXPIREAT login {} GT", LATER_MS + 1), 1);
+    assert_eq!(number(client, &format!("PEXPIREAT login {LATER_MS}")), 1);
+}
+
+#[test]
+fn overdue_keys_and_fields_are_unreadable_until_the_source_renews_them() {
+    let cluster = Cluster::start(3, &[]);
+    let (mut source, mut here) = (cluster[0].connect().unwrap(), cluster[1].connect().unwrap());
+    let (overdue, later) = ((1i64 << 45) + 10_000, (1 << 45) + LATER_MS);
+    assert_eq!(here.say("FT.CREATE index PREFIX 1 doc SCHEMA f TAG"), "OK");
+    let writes = format!(
+        "LARDER FOLLOWER WRITE; LARDER FOLLOWER BEGIN test; SET login v PXAT {later}; SET old 1 PXAT {overdue}; \
+         SADD one a; SADD other a; PEXPIREAT other {overdue}; HSET doc f v; PEXPIREAT doc {overdue}; \
+         HSET hash f v g v; HPEXPIREAT hash {overdue} FIELDS 1 f; HPEXPIREAT hash {later} FIELDS 1 g"
+    );
+    for write in writes.split("; ") {
+        assert!(!matches!(source.words(write).unwrap(), Value::Error(_)), "{write}");
+    }
+    for (read, expected) in [
+        ("EXISTS old other doc", 0),
+        ("STRLEN old", 0),
+        ("TTL old", -2),
+        ("PEXPIRETIME login", LATER_MS),
+        ("HLEN hash", 1),
+        ("HPEXPIRETIME hash FIELDS 1 g", LATER_MS),
+        ("SINTERCARD 2 one other", 0),
+        ("FT.SEARCH index *", 0),
+        ("EVAL return(redis.call('exists',KEYS[1],KEYS[2])) 2 old other", 0),
+        ("DBSIZE", 6),
+    ] {
+        source.words("LARDER FOLLOWER RENEW test").unwrap();
+        assert_eq!(number(&mut here, read), expected, "{read}");
+    }
+    assert_eq!(here.words("KEYS o*").unwrap().elements().len(), 1);
+    assert_eq!((number(&mut source, "INCR old"), number(&mut source, "SINTERSTORE both one other")), (2, 1));
+    assert_eq!(number(&mut source, &format!("PEXPIREAT doc {later}")), 1);
+    assert_eq!(number(&mut here, "FT.SEARCH index *"), 1);
+    source.words("LARDER FOLLOWER END test").unwrap();
+    wait_for_number(&mut here, "DBSIZE", 5);
+    wait_for_release(&mut here);
 }
 
 #[test]
@@ -90,20 +137,28 @@ fn ttls_are_restored_when_the_source_is_gone() {
 }
 
 #[test]
-fn a_killed_import_is_shown_until_it_is_finished() {
+fn the_cluster_restores_the_ttls_of_a_killed_import() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
-    let node = cluster[0].address();
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
-    let following = ImportProcess::start(redis.address(), node, &[]);
-    wait_healthy(node, &["status"]);
-    drop(following);
+    drop(ImportProcess::start(redis.address(), cluster[0].address(), &[]));
+    wait_for_release(&mut cluster[0].connect().unwrap());
+    wait_healthy(cluster[0].address(), &["status"]);
+}
+
+/// As an import of release 0.5 has left them.
+#[test]
+fn held_ttls_of_an_unknown_import_are_shown_until_it_is_finished() {
+    let cluster = Cluster::start(3, &[]);
+    let (node, mut here) = (cluster[0].address(), cluster[0].connect().unwrap());
+    assert_eq!(here.say(&format!("SET login v PXAT {}", (1 << 45) + LATER_MS)), "OK");
+    assert_eq!((here.say(&format!("SET old v PXAT {}", 1i64 << 45)), here.say("GET old")), ("OK".into(), "v".into()));
     wait_until("status warns", TIMEOUT, || match larder(node, &["status"]) {
         (Some(4), said) if said.contains("larder import --finish") => Ok(()),
         (_, said) => Err(said),
     });
-    assert_ends(larder(node, &["import", "--finish"]), 0, "TTLs restored: 1;");
-    assert_eq!(number(&mut cluster[0].connect().unwrap(), "PEXPIRETIME login"), LATER_MS);
+    assert_ends(larder(node, &["import", "--finish"]), 0, "keys that had expired: 1");
+    wait_for_release(&mut here);
     wait_healthy(node, &["status"]);
 }
 

@@ -42,8 +42,8 @@ fn notifications_are_followed_across_gaps_and_a_restart() {
     wait_for_number(&mut here, "EXISTS second", 0);
 
     drop(following);
-    // This spares the wait for the lease to expire.
-    run(&mut here, &["DEL {larder:mirror}:lease", "CONFIG RESETSTAT"]);
+    // This spares the wait for the leases to expire.
+    run(&mut here, &["LARDER FOLLOWER WRITE", "DEL {larder:mirror}:lease", "CONFIG RESETSTAT"]);
     let following = in_step(source, node);
     (0..30).for_each(|number| write(&mut there, number));
     assert_ends(following.switch_over(), 0, "");
@@ -120,4 +120,13 @@ fn the_target_of_a_mirror_is_not_followed_and_its_markers_are_not_copied() {
     run(&mut there, &["SET {larder:mirror}:source y"]);
     assert_ends(following.switch_over(), 0, "");
     assert_eq!(number(&mut here, MARKERS), 0);
+}
+
+#[test]
+fn clients_write_only_after_a_promotion() {
+    let (source, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (_following, mut here) = (in_step(source[0].address(), cluster[0].address()), cluster[0].connect().unwrap());
+    assert!(here.say("SET early 1").starts_with("READONLY"));
+    assert_ends(larder(cluster[0].address(), &["promote"]), 0, "is the primary now");
+    assert_eq!(here.say("SET late 1"), "OK");
 }

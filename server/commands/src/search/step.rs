@@ -181,6 +181,7 @@ impl<'a> Step<'a> {
         let owns = |key: &[u8]| only.is_some_and(|only| only.owns(key));
         let may_build = !searches.paused.read().contains(&record.database);
         let (owns, memory) = (only.is_some().then_some(&owns as _), &searches.memory);
+        let _true_times = node.clients().following.may_hold_ttls().then(larder_keyspace::held::TrueTimes::begin);
         work(&mut Reader { keyspace, record, now, owns, meter: &meter, memory, may_build }).map_err(failed)
     }
 

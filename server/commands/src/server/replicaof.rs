@@ -2,12 +2,21 @@
 
 use super::SERVER;
 use crate::connection::arguments::is;
-use futures::FutureExt;
-use larder_engine::bus::request::PeerRequest;
+use futures::future::OptionFuture;
+use larder_base::feature_level::FeatureLevel;
+use larder_config::setting;
+use larder_engine::bus::request::{FollowerStep, PeerRequest};
 use larder_engine::flow::Flow;
-use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::follower;
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Distinguishes the lease of a REPLICAOF from that of an import, which NO ONE does not end.
+const ID_PREFIX: &str = "replicaof-";
+const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 const FOLLOW: CommandSpec = CommandSpec {
     name: "replicaof",
@@ -15,7 +24,7 @@ const FOLLOW: CommandSpec = CommandSpec {
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::STALE),
     usage: "<host port | NO ONE>",
     summary: "Start or stop replicating from another server.",
-    differs: "The whole cluster replicates through this node, until it is stopped. Clients may write meanwhile.",
+    differs: "The whole cluster replicates through this node, until it is stopped. Meanwhile every node refuses writes. NO ONE returns once writes are accepted again.",
     handler: Handler::Connection(&OnConnection(replicaof)),
     ..SERVER
 };
@@ -48,14 +57,53 @@ fn replicaof(
         reply.simple("OK Already connected to specified master");
         return Ok(Flow::Done);
     }
+    let (node, user) = (Arc::clone(context.node), context.session.user_name());
+    // Neither a node that waits for its cluster nor one of the previous release takes part in a lease.
+    let has_leases = !node.is_waiting() && node.level() >= FeatureLevel::FOLLOWER_LEASE;
+    let id = source.is_some().then(|| format!("{ID_PREFIX}{:x}", (node.env().random)()));
+    if id.is_some() && !node.is_waiting() {
+        check_promises(&*node, has_leases)?;
+    }
     // The cluster follows one server at most.
-    let replies = context.node.ask_other_nodes(&PeerRequest::StopReplicating);
-    context.node.follow(source, context.session.user_name()).map_err(|reason| CommandError::Other(reason.into()))?;
-    let Some(replies) = replies else {
+    let replies = node.ask_other_nodes(&PeerRequest::StopReplicating);
+    node.follow(source, user, id.as_deref().unwrap_or_default())
+        .map_err(|reason| CommandError::Other(reason.into()))?;
+    let begun = id.map(|id| follower::take(&*node, FollowerStep::Begin, &id));
+    if replies.is_none() && (begun.is_some() || !node.clients().following.is_active((node.env().boot_ns)())) {
         reply.ok();
         return Ok(Flow::Done);
-    };
-    Ok(Flow::Wait(replies.map(|_| bytes::Bytes::from_static(b"+OK\r\n")).boxed()))
+    }
+    Ok(Flow::Wait(Box::pin(async move {
+        OptionFuture::from(replies).await;
+        match begun {
+            Some(begun) => drop(begun.await),
+            None if has_leases => until_writable(&*node).await,
+            None => {}
+        }
+        bytes::Bytes::from_static(b"+OK\r\n")
+    })))
+}
+
+/// Fails if the cluster would not behave as the settings of a replica promise.
+fn check_promises(node: &dyn NodePort, has_leases: bool) -> Result<(), CommandError> {
+    if !has_leases {
+        return Err(CommandError::text("ERR REPLICAOF needs feature level 6: run `larder upgrade --finish` first"));
+    }
+    let promises = [
+        (setting!("replica-read-only"), "ERR a full sync would erase writes: set replica-read-only yes"),
+        (setting!("replica-serve-stale-data"), "ERR reads are always served: set replica-serve-stale-data yes"),
+    ];
+    let broken = promises.into_iter().find(|(name, _)| node.settings().get(*name) == "no");
+    broken.map_or(Ok(()), |(_, error)| Err(CommandError::text(error)))
+}
+
+/// Waits until the REPLICAOF that has the lease now, if any, has released its TTLs or has lost the lease.
+async fn until_writable(node: &dyn NodePort) {
+    let holder = async || follower::take(node, FollowerStep::Show, "").await.other;
+    let Some(id) = holder().await.filter(|id| id.starts_with(ID_PREFIX)) else { return };
+    while holder().await.as_ref() == Some(&id) {
+        (node.env().sleep)(POLL_PERIOD).await;
+    }
 }
 
 #[cfg(test)]

@@ -179,6 +179,7 @@ impl Coordinator {
             hash_seed: all[0].seed(),
             seed: self.router.next_seed(),
             level: self.router.node.level(),
+            held_ttls: !request.batch.writes && self.router.node.clients().following.may_hold_ttls(),
             map: Arc::clone(&history.map),
             partitions: in_scope.map(|partition| partition.id()).collect(),
             is_node_wide,

@@ -49,6 +49,7 @@ impl KeysScan {
                 }
                 state.keyspace.select(self.options.database);
                 let now = reading.wall().max(state.clock);
+                let _true_times = state.observers.held_ttls.then(larder_keyspace::held::TrueTimes::begin);
                 position = state.keyspace.scan(position, SLICE_ITEMS, now, &mut |key, _| {
                     if filter.allows(key) {
                         keys.bulk(key);

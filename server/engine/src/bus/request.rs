@@ -36,6 +36,7 @@ const GET_ACTIVITY: u8 = 40;
 const PAUSE: u8 = 60;
 const BUSY_SCRIPT: u8 = 61;
 const STOP_REPLICATING: u8 = 100;
+const FOLLOWER: u8 = 101;
 
 /// A request to another node. Where a variant names no reply, the reply is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,6 +96,23 @@ pub enum PeerRequest {
     Pause(ClusterPause),
     /// Ends replication from an external server (REPLICAOF). Reply: 1 on success, else 0.
     StopReplicating,
+    /// A step of the follower with this id. Reply: a [`Report`](crate::client::following::Report) as JSON.
+    Follower { step: FollowerStep, id: String },
+}
+
+/// What a follower of another server asks of its [lease](crate::client::following).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FollowerStep {
+    /// Takes the lease, also from another follower.
+    Begin,
+    Renew,
+    /// Renews the lease before a full sync, which makes up for TTLs that were released too early.
+    Resync,
+    /// Renews the lease, and lets the leaders release the held TTLs.
+    Release,
+    End,
+    /// Changes nothing.
+    Show,
 }
 
 /// New ACL users for a peer.
@@ -150,6 +168,7 @@ impl PeerRequest {
                 out
             }
             Self::StopReplicating => vec![STOP_REPLICATING],
+            Self::Follower { step, id } => with_json(&[FOLLOWER], &(step, id)),
         };
         encoded.into()
     }
@@ -189,6 +208,7 @@ impl PeerRequest {
             CLIENT => Self::Client(std::iter::from_fn(|| take_word(&mut body)).collect()),
             PAUSE => Self::Pause(ClusterPause::read(&mut body)?),
             STOP_REPLICATING if body.is_empty() => Self::StopReplicating,
+            FOLLOWER => serde_json::from_slice(&body).map(|(step, id)| Self::Follower { step, id }).ok()?,
             _ => return None,
         })
     }
@@ -336,6 +356,7 @@ mod tests {
             (HasBusyScript, &[61, 0]),
             (AnnounceBusyScript, &[61, 1]),
             (StopReplicating, &[100]),
+            (Follower { step: FollowerStep::Renew, id: "a".into() }, b"\x65[\"Renew\",\"a\"]"),
         ];
         for (request, encoded) in pinned {
             assert_encoding(request, encoded);

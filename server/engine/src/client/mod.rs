@@ -3,6 +3,7 @@
 
 pub mod address;
 pub mod client_memory;
+pub mod following;
 pub mod inbox;
 pub mod logged_commands;
 pub mod monitors;
@@ -132,6 +133,8 @@ pub enum Unblock {
     Forced = 4,
     /// The user has lost the permission to run the command.
     Denied = 6,
+    /// The command would write, and the cluster has begun to follow another server.
+    ReadOnly = 7,
 }
 
 /// What a connection's task waits for.
@@ -355,6 +358,7 @@ impl Client {
                 3 => return Unblock::Error,
                 4 => return Unblock::Forced,
                 6 => return Unblock::Denied,
+                7 => return Unblock::ReadOnly,
                 _ => self.unblocked.notified().await,
             }
         }

@@ -66,6 +66,8 @@ pub struct Context<'a> {
     pub may_restart_offloaded: bool,
     /// Whether memory is full, so that a script must not call commands that need more.
     pub is_full: bool,
+    /// Whether a client's read goes by the true times of [held](larder_keyspace::held) TTLs.
+    pub held_ttls: bool,
     /// Lookups by read commands that found a key (INFO `keyspace_hits`).
     pub hits: u64,
     /// Lookups by read commands that found none (INFO `keyspace_misses`).
@@ -106,6 +108,7 @@ impl<'a> Context<'a> {
             confinement: Confinement::default(),
             may_restart_offloaded: false,
             is_full: false,
+            held_ttls: false,
             hits: 0,
             misses: 0,
             changes: None,
@@ -130,6 +133,7 @@ impl Context<'_> {
             confinement: self.confinement,
             client: self.client,
             user: self.user,
+            held_ttls: self.held_ttls,
             ..Context::new(&mut self.keyspace, self.now)
         }
     }

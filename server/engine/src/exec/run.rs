@@ -6,11 +6,13 @@ use super::encoded_batch::CommandOptions;
 use super::evict::EVICT;
 use super::{change_count, events};
 use crate::scripts::limits::WaitClock;
+use crate::spec::table::{ATOMIC_SCAN_ID, FIRST_INTERNAL_ID};
 use crate::spec::{DataFn, Handler};
 use crate::{CommandError, CommandSpec, Context};
 use larder_base::panics::{self, injection};
 use larder_keyspace::changes::{self, Recording};
-use larder_protocol::{Args, ReplyBuffer};
+use larder_keyspace::held::TrueTimes;
+use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_telemetry::Stats;
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -129,7 +131,9 @@ pub fn run_one(
     let sample = context.sample.filter(|_| !spec.runs_scripts);
     let (selected, mut aftermath) = (context.keyspace.database(), None);
     changes::begin_command();
+    let true_times = if context.held_ttls { view_of_held_ttls(spec, &mut context) } else { None };
     let result = panics::catch(|| injection::around(spec.name, args, || run(&mut context, args, out)));
+    drop(true_times);
     let mut result = result.unwrap_or_else(|caught| {
         aftermath = Some(containment::recover(spec, &mut context, args, selected, caught));
         Err(containment::error_of(caught, spec.name))
@@ -169,6 +173,16 @@ pub fn run_one(
     }
     let Context { hits, misses, spent, .. } = context;
     RunOutcome { failed, cut, again, rolled_back, aftermath, hits, misses, changes, spent }
+}
+
+/// Lets a client's read see true expiry times. Writes are the follower's, and see overdue keys; so do the reads of a
+/// script that may write. A script gets no guard itself, since its thread may run other tasks between its calls.
+#[cold]
+fn view_of_held_ttls(spec: &CommandSpec, context: &mut Context<'_>) -> Option<TrueTimes> {
+    let is_read = spec.flags.contains(Flags::READONLY);
+    context.held_ttls = is_read || !spec.runs_scripts;
+    let is_from_client = spec.id < FIRST_INTERNAL_ID || spec.id == ATOMIC_SCAN_ID;
+    (is_read && is_from_client && !spec.runs_scripts).then(TrueTimes::begin)
 }
 
 #[cold]

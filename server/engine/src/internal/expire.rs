@@ -1,8 +1,10 @@
-//! REAP: removes items and hash fields whose deadline has passed.
+//! REAP removes items and hash fields whose deadline has passed. RELEASETTLS first ends their [hold](held).
 
 use crate::exec::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
-use larder_keyspace::ExpiryOutcome;
+use larder_base::clock::UnixMs;
+use larder_base::feature_level::FeatureLevel;
+use larder_keyspace::{ExpiryOutcome, Keyspace, held};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// REAP key [key ...]
@@ -17,19 +19,38 @@ pub static REMOVE_EXPIRED: CommandSpec = CommandSpec {
     complexity: "O(N), N keys",
     summary: "Remove expired items and hash fields.",
     event: Event::Named("hexpired"),
-    handler: Handler::Write(apply),
+    handler: Handler::Write(|context, args, reply| apply(context, args, reply, Keyspace::remove_expired)),
     ..CommandSpec::BASE
 };
 
+/// RELEASETTLS key [key ...]
+pub static RELEASE_TTLS: CommandSpec = CommandSpec {
+    name: "releasettls",
+    id: 0xFF36,
+    level: FeatureLevel::FOLLOWER_LEASE,
+    summary: "Give items and hash fields their true expiry times, and remove the overdue ones.",
+    event: Event::Named("expire"),
+    handler: Handler::Write(|context, args, reply| apply(context, args, reply, held::release)),
+    ..REMOVE_EXPIRED
+};
+
+/// What REAP or RELEASETTLS does to one key.
+pub type Removal = fn(&mut Keyspace, &[u8], UnixMs) -> ExpiryOutcome;
+
 /// Removes only items that have expired by the entry's clock, since another entry may have stored the key again after
 /// the leader's check. Replies with the number of items removed, and the number of fields removed from other items.
-fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+fn apply(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    remove: Removal,
+) -> Result<(), CommandError> {
     let (mut items, mut fields) = (0, 0);
     for key in args.iter().skip(1) {
         if context.keyspace.transactions().is_locked(key, None) {
             continue;
         }
-        match context.keyspace.remove_expired(key, context.now) {
+        match remove(&mut context.keyspace, key, context.now) {
             ExpiryOutcome::Nothing => {}
             ExpiryOutcome::Item => items += 1,
             ExpiryOutcome::Fields(count) => fields += count as i64,

@@ -17,14 +17,12 @@ pub mod transaction;
 
 use crate::spec::Scan;
 use crate::spec::table;
+pub use crate::spec::table::ATOMIC_SCAN_ID;
 use crate::{CommandError, CommandSpec, Handler};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::panics;
 use larder_protocol::Args;
 use transaction::{APPLY, COMMIT};
-
-/// The id of the command that takes the place of SCAN in a script or a transaction.
-pub const ATOMIC_SCAN_ID: u16 = 0xFF09;
 
 /// The id of the read that begins a CACHE.GET. Followers serve it.
 pub const PROBE_ID: u16 = 0xFF1F;

@@ -7,6 +7,7 @@ use crate::acl::Access;
 use crate::bus::gap_state::GapState;
 use crate::bus::peers::PendingAcks;
 use crate::client::Client;
+use crate::client::following::Following;
 use crate::client::logged_commands::CommandLogs;
 use crate::client::monitors::Monitors;
 use crate::client::pause::Pause;
@@ -28,6 +29,8 @@ pub struct Clients {
     connections: Connections,
     /// Which commands CLIENT PAUSE holds.
     pub pause: Arc<Pause>,
+    /// Whether a follower of another server is the only writer.
+    pub following: Arc<Following>,
     /// Pub/sub subscriptions on this node.
     pub subscriptions: Subscriptions,
     /// What this node knows about messages that may be lost.

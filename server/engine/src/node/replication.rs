@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 /// Replication from and to servers outside of the cluster.
 pub trait ExternalReplication {
-    /// Starts replicating from the server at this host and port, with the permissions of `user`. `None` stops
-    /// replicating.
+    /// Starts replicating from the server at this host and port, with the permissions of `user`, under the
+    /// follower's lease `lease_id`. `None` stops replicating.
     ///
     /// # Errors
     /// If replication cannot be started.
-    fn follow(&self, source: Option<(String, u16)>, user: &[u8]) -> Result<(), String>;
+    fn follow(&self, source: Option<(String, u16)>, user: &[u8], lease_id: &str) -> Result<(), String>;
 
     /// The external server that this node replicates from.
     fn followed(&self) -> Option<ReplicationSource>;

@@ -40,6 +40,8 @@ pub struct Session {
     pub operator_commands_only: bool,
     /// Whether it is a request to the REST API.
     pub is_rest: bool,
+    /// After LARDER FOLLOWER WRITE: the connection may write while the cluster follows another server.
+    pub is_follower: bool,
     /// After READONLY.
     pub readonly: bool,
     /// After ASKING, for the next command.
@@ -99,6 +101,7 @@ impl Session {
             users_version: 0,
             operator_commands_only: false,
             is_rest: false,
+            is_follower: false,
             readonly: false,
             asking: false,
             no_touch: false,

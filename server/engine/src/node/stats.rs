@@ -43,6 +43,12 @@ pub trait NodeStats {
         0
     }
 
+    /// The number of keys with held TTLs: in all replicas of this node, or in its leaders only. A partition that is too
+    /// busy to tell counts as one.
+    fn held_ttls(&self, _at_leaders: bool) -> u64 {
+        0
+    }
+
     /// Memory stats. Briefly takes each partition's lock.
     fn memory(&self) -> MemoryStats;
 

@@ -238,7 +238,12 @@ impl<'c, 'k> Runner<'c, 'k> {
             return Err(FORBIDDEN);
         }
         if !self.permits.writes && (entry.is_write() || entry.spec.paused_as_write) {
-            return Err("ERR Write commands are not allowed from read-only scripts.");
+            let follows =
+                node_of(self.scripts).is_some_and(|it| it.clients().following.is_active((it.env().boot_ns)()));
+            return Err(match follows {
+                true => "READONLY You can't write against a read only replica.",
+                false => "ERR Write commands are not allowed from read-only scripts.",
+            });
         }
         // A script that has already written continues although memory is full, up to the limit of a request.
         if !self.permits.growth && !self.wrote && entry.has(Flags::DENYOOM) {

@@ -7,6 +7,7 @@ pub mod cluster_pause;
 pub mod command_logs;
 pub mod delivery;
 pub mod exchange;
+pub mod follower;
 pub mod gaps;
 pub mod invalidation;
 pub mod key_events;

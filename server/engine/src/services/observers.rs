@@ -14,6 +14,8 @@ pub struct Observers {
     pub stream: Option<Arc<EventStream>>,
     /// The HOTKEYS collector, while it is active.
     pub hot_keys: Option<Arc<HotKeys>>,
+    /// Whether reads look for [held](larder_keyspace::held) TTLs.
+    pub held_ttls: bool,
 }
 
 impl Observers {
@@ -26,6 +28,7 @@ impl Observers {
             events: keeps || stream.is_some() || live.key_events().are_wanted(),
             stream,
             hot_keys: clients.hot_keys.is_counting().then(|| Arc::clone(&clients.hot_keys)),
+            held_ttls: clients.following.may_hold_ttls(),
         }
     }
 }

@@ -8,6 +8,8 @@ use std::sync::LazyLock;
 
 /// The first id of the [internal](crate::internal) commands; commands for clients have lower ids.
 pub const FIRST_INTERNAL_ID: u16 = 0xFF00;
+/// The id of the command that takes the place of SCAN in a script or a transaction.
+pub const ATOMIC_SCAN_ID: u16 = 0xFF09;
 
 /// What the crate of the handlers provides.
 pub struct CommandSet {

@@ -5,7 +5,8 @@
 //! 3. No script is busy, and it is no write behind one that has met an outage.
 //! 4. For a cluster client, this port serves its slot (`runner::redirects`).
 //! 5. CLIENT PAUSE does not hold it back.
-//! 6. After MULTI, it can be queued ([`ClientExecutor::admit_to_queue`]).
+//! 6. It writes nothing while the cluster follows another server.
+//! 7. After MULTI, it can be queued ([`ClientExecutor::admit_to_queue`]).
 //!
 //! An admitted command may still have to wait for the pending ones (`pipeline-order`): sub-batches are delivered
 //! concurrently, and a command that can be answered locally runs before all of them.
@@ -125,7 +126,35 @@ impl ClientExecutor {
         if self.is_paused(candidate.entry, args) {
             return Some(Next::Retry(Prerequisite::EndOfPause { writes: self.writes(candidate.entry, args) }));
         }
+        if !self.passes_follower(entry, candidate) {
+            self.reject(entry, Rejection::ReadOnly, args, out);
+            return Some(Next::Done);
+        }
         None
+    }
+
+    /// False for a client's write while the cluster follows another server. A script that does not declare writes runs
+    /// by its read-only row then. `sent` is the row of the command as it was sent.
+    #[inline]
+    fn passes_follower(&self, sent: &'static CommandEntry, candidate: &mut Candidate<'_>) -> bool {
+        let changes_data = |entry: &CommandEntry| entry.is_write() || entry.has(Flags::WRITE);
+        let mut queued = self.transaction.iter().filter(|it| sent.controls(Control::Exec) && !it.aborted);
+        let writes =
+            changes_data(candidate.entry) || queued.any(|it| it.commands().any(|(entry, _)| changes_data(entry)));
+        if !writes || self.runner.session.is_follower {
+            return true;
+        }
+        let clients = self.runner.dispatcher.node.clients();
+        if !clients.following.is_active(self.runner.cached.now.boot_ns) {
+            clients.following.note_write();
+            return true;
+        }
+        let flags = || read_only_scripts::flags(&clients.scripts, sent.spec, candidate.args);
+        let may_only_read = sent.spec.runs_scripts && flags().is_none_or(|flags| flags.no_writes || !flags.declared);
+        if may_only_read {
+            candidate.entry = sent.read_only_script();
+        }
+        may_only_read
     }
 
     /// Why the port that a cluster client has chosen does not serve a command.

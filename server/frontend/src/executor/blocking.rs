@@ -141,6 +141,7 @@ impl ClientExecutor {
             Delivery::Applied(replies) => match why {
                 Some(Unblock::Error) if is_null(replies.get(0)) => Err(Rejection::Unblocked),
                 Some(Unblock::Denied) if is_null(replies.get(0)) => Err(Rejection::DeniedNow),
+                Some(Unblock::ReadOnly) if is_null(replies.get(0)) => Err(Rejection::ReadOnly),
                 // The node is shutting down. The connection closes without a reply, as in Redis, and the client
                 // reconnects. It would take the reply to a later command for this one's.
                 Some(Unblock::Forced) if is_null(replies.get(0)) => {

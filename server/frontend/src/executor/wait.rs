@@ -66,7 +66,7 @@ fn ended(why: Option<Unblock>, write: impl FnOnce(&mut ReplyBuffer)) -> Delivery
         // The connection closes without an answer.
         Some(Unblock::Forced) => {}
         Some(Unblock::Denied) => Rejection::DeniedNow.write(Args::new(&[], &[]), &mut out),
-        Some(Unblock::Timeout) | None => write(&mut out),
+        Some(Unblock::Timeout | Unblock::ReadOnly) | None => write(&mut out),
     }
     Delivery::Applied(Replies::one(out.take()))
 }

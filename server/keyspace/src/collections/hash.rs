@@ -11,6 +11,7 @@ pub(super) mod timed;
 use super::inverse::Recorder;
 use super::listpack::{self, Element, Elements, Needle};
 use super::{Edit, Large, StoredCollection, compact, form};
+use crate::held;
 use larder_base::clock::UnixMs;
 pub(super) use large::Inverse;
 pub use large::LargeHash;
@@ -46,7 +47,10 @@ impl<'a> HashRef<'a> {
     /// The hash as it is at `now`.
     #[inline]
     pub(crate) fn at_instant(self, now: UnixMs) -> Self {
-        Self { now, ..self }
+        match self.body {
+            Body::Compact(_) => Self { now, ..self },
+            _ => Self { now: held::instant_of_fields(self.first_deadline(), now), ..self },
+        }
     }
 
     pub(super) fn body(&self) -> Body<'a> {
@@ -119,7 +123,7 @@ impl<'a> HashRef<'a> {
                 (hash.fields.at(place).value(), hash.deadline(place))
             }
         };
-        deadline.is_none_or(|deadline| deadline > self.now).then_some((value, deadline))
+        deadline.is_none_or(|deadline| deadline > self.now).then_some((value, deadline.map(held::seen)))
     }
 
     /// Fields and values, in stored order.

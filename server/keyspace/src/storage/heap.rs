@@ -207,6 +207,7 @@ impl Heap {
     #[inline(always)]
     pub(crate) fn item_at(&self, at: Ref, now: UnixMs) -> StoredItem<'_> {
         let item = self.item(at);
+        let item = StoredItem { deadline: item.deadline.map(crate::held::seen), ..item };
         match item.plain() {
             Some(ValueRef::Hash(hash)) => {
                 StoredItem { value: StoredValue::Plain(ValueRef::Hash(hash.at_instant(now))), ..item }

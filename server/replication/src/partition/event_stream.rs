@@ -102,7 +102,7 @@ mod tests {
         settings.set(&pairs.map(|(name, value)| (name.to_owned(), value.to_owned()))).unwrap();
         let partition = Partition::new(PartitionId(0), HashSeed::default(), Role::Solo);
         let stream = EventStream::of(&settings).map(Arc::new);
-        partition.observe(Observers { events: true, stream, hot_keys: None });
+        partition.observe(Observers { events: true, stream, ..Observers::default() });
         let set = |key: &str| {
             let mut state = partition.lock();
             let text = format!("set{key}v");

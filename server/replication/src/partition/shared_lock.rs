@@ -245,6 +245,7 @@ impl LockedState for SharedGuard<'_> {
             touch: (!options.no_touch).then_some(tick),
             databases: options.databases,
             level: state.level,
+            held_ttls: state.observers.held_ttls,
             seed,
             client,
             ..Context::on(KeyspaceRef::Shared(&state.keyspace, &mut self.lookups), now.max(state.clock))

@@ -231,6 +231,7 @@ impl PartitionState {
             confinement: options.confinement,
             may_restart_offloaded: false,
             is_full: options.full,
+            held_ttls: self.observers.held_ttls,
             hits: 0,
             misses: 0,
             changes: None,

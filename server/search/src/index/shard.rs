@@ -14,6 +14,7 @@ use crate::DocumentNo;
 use crate::document::Document;
 use crate::schema::{FieldKind, KeyType, Schema, Totals};
 use larder_base::clock::UnixMs;
+use larder_base::limits::true_expiry_ms;
 use larder_base::planted::{Bug, planted};
 use larder_base::search_memory::SearchCharge;
 use larder_keyspace::HashedKey;
@@ -343,7 +344,8 @@ impl Shard {
         let (item, field_deadline) = items.peek(self.documents.key(no), now)?;
         let mut buffer = Vec::new();
         let document = Document::of(item.read(&mut buffer).value, self.schema.key_type)?;
-        self.documents.set_deadline(no, item.deadline.into_iter().chain(field_deadline).min().unwrap_or(UnixMs::MAX));
+        let deadlines = item.deadline.into_iter().chain(field_deadline).map(|at| true_expiry_ms(at).unwrap_or(at));
+        self.documents.set_deadline(no, deadlines.min().unwrap_or(UnixMs::MAX));
         set_bit(&mut self.marks.timed, no, field_deadline.is_some());
         self.marks.failed.remove(no);
         let mut cost = LOOKUP_COST + if item.is_measured_in_bytes() { 5 * item.length() as u64 } else { 0 };

@@ -18,6 +18,7 @@ pub(super) use settings::compression_mode;
 use super::activity::{self, Activity};
 use super::addresses::Unreachable;
 use super::certificates::CertificateFiles;
+use super::held_ttls::HeldTtls;
 use super::replicaof::ReplicaOf;
 use super::stop::{self, StopSwitch};
 use super::sync_sender::SyncSender;
@@ -65,6 +66,7 @@ pub(super) struct Node {
     pub checkpointer: Arc<Checkpointer>,
     pub activity: Activity,
     pub replica: ReplicaOf,
+    pub held_ttls: HeldTtls,
     pub sending: SyncSender,
     pub startup_load: StartupLoad,
     pub unloaded: Arc<UnloadedData>,
@@ -176,8 +178,8 @@ impl NodePort for Node {
 }
 
 impl ExternalReplication for Node {
-    fn follow(&self, source: Option<(String, u16)>, user: &[u8]) -> Result<(), String> {
-        self.replica.follow(self, source, user)
+    fn follow(&self, source: Option<(String, u16)>, user: &[u8], lease_id: &str) -> Result<(), String> {
+        self.replica.follow(self, source, user, lease_id)
     }
 
     fn followed(&self) -> Option<ReplicationSource> {

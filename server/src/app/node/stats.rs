@@ -66,6 +66,12 @@ impl NodeStats for Node {
         states.map(|mut state| state.keyspace.expired_keys(now, SLICE_ITEMS).len()).sum()
     }
 
+    fn held_ttls(&self, at_leaders: bool) -> u64 {
+        let counts = |role| !at_leaders || matches!(role, Role::Solo | Role::Leader);
+        let partitions = self.partitions().iter().filter(|it| !it.is_absent() && counts(it.role()));
+        partitions.map(|it| it.read_or_summary(|state| state.keyspace.held_expiries() as u64, |_| 1)).sum()
+    }
+
     fn memory(&self) -> MemoryStats {
         let dataset: u64 = self.partitions().iter().map(|partition| partition.memory_bytes() as u64).sum();
         let logs: u64 = self.cluster.replicas().groups().iter().map(|group| group.log_bytes() as u64).sum();

@@ -1,7 +1,7 @@
 //! The status of a running node: what it reports to its peers, and what it knows of the cluster.
 
 use super::Node;
-use crate::app::replicaof;
+use crate::app::held_ttls;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_cluster::load::hot_spots;
 use larder_cluster::member::rebalancing::moves;
@@ -111,7 +111,7 @@ impl Node {
         self.disk_trouble()
             .or_else(|| self.replica_trouble())
             .or_else(|| self.resync_trouble())
-            .or_else(|| replicaof::abandoned_ttls(self))
+            .or_else(|| held_ttls::warning(self))
             .or_else(|| self.migration_trouble())
             .or_else(|| self.loss_trouble())
             .or_else(|| self.event_stream_trouble())
@@ -135,7 +135,7 @@ impl Node {
         let highest = self.keyspace().databases.into_keys().next_back();
         let hidden_database = highest.map(|database| database.0).filter(|database| *database >= databases);
         self.unloaded.set_hidden_database(hidden_database, databases);
-        self.replica.resume_release(self);
+        self.held_ttls.update(self);
         let trouble = self.trouble();
         let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
         let maxmemory = Some(self.settings.live().maxmemory());

@@ -88,7 +88,7 @@ impl Directory {
     /// Completes a session that begins with a link to any node.
     pub async fn session(self: &Arc<Self>, link: Link) -> Result<Session> {
         let (found, mut watcher) = (&link.instance, JoinSet::new());
-        match (found.is_larder(), found.is_cluster()) {
+        match (found.is_larder(), found.is_cluster() || self.primary.is_shard()) {
             _ if !self.discovers => {}
             (true, true) => {
                 let address = &self.given.address;
@@ -119,7 +119,9 @@ impl Directory {
             opening.push(Link::open(self.given.at(address.clone())));
         }
         *self.members.lock() = members;
-        Ok(Session { links: try_join_all(opening).await?, topology: Some(topology), watcher: JoinSet::new() })
+        let mut links = try_join_all(opening).await?;
+        links.iter_mut().for_each(|link| link.instance.is_shard = true);
+        Ok(Session { links, topology: Some(topology), watcher: JoinSet::new() })
     }
 
     /// Returns once Sentinel names another primary. Errors would not reveal a failover: a deposed primary accepts

@@ -36,3 +36,8 @@ pub fn databases(text: &str) -> Option<Vec<Database>> {
     let listed: Vec<Database> = text.lines().filter_map(line).collect();
     (!listed.is_empty() || text.contains("# Keyspace")).then_some(listed)
 }
+
+/// Whether the replication section is that of a Larder node in which an import or REPLICAOF is the only writer.
+pub fn is_following(replication: &str) -> bool {
+    field(replication, "following") == Some(1u8)
+}

@@ -2,7 +2,7 @@
 
 use super::model::{Error, Identity, Result};
 use super::server::Server;
-use super::{info, wire};
+use super::{evidence, info, wire};
 use bytes::Bytes;
 use larder_client::{Address, Connection, Options, Value};
 use std::str::FromStr;
@@ -36,6 +36,8 @@ pub struct Instance {
     general: String,
     replication: String,
     pub node_id: String,
+    /// Whether it was found as a shard of a cluster, whatever its INFO says.
+    pub(super) is_shard: bool,
     /// The cluster's identity, if the server is a Larder node that answers LARDER CHANGES.
     pub identity: Option<Identity>,
     /// Send time of the last request that the server answered.
@@ -65,7 +67,17 @@ impl Instance {
     }
 
     pub fn is_cluster(&self) -> bool {
-        self.general.contains("_mode:cluster")
+        self.is_shard || self.general.contains("_mode:cluster")
+    }
+
+    /// Whether it is a Larder node in which an import or REPLICAOF is the only writer.
+    pub fn is_following(&self) -> bool {
+        info::is_following(&self.replication)
+    }
+
+    /// Why it may lack writes of its primary.
+    pub(super) fn staleness(&self) -> Option<&'static str> {
+        evidence::staleness(&self.replication).filter(|_| !self.is_larder())
     }
 
     /// Whether it follows another server. A Larder node that reports the role only for Sentinel clients does not.
@@ -144,7 +156,7 @@ impl Link {
         // Under `cluster-discovery no`, only INFO has the id.
         let node_id = info::field(&general, "node_id").unwrap_or(node_id);
         let identity = replies[4].as_ref().ok().map(|reply| wire::read_reply(reply, 0)).transpose()?.map(|read| read.0);
-        let instance = Instance { server, general, replication, node_id, identity, seen };
+        let instance = Instance { server, general, replication, node_id, is_shard: false, identity, seen };
         Ok(Self { instance, connection })
     }
 

@@ -5,6 +5,7 @@
 
 mod databases;
 mod discovery;
+pub(crate) mod evidence;
 pub(crate) mod held_times;
 pub mod info;
 pub(crate) mod link;
@@ -19,7 +20,7 @@ pub mod wire;
 use self::discovery::{Directory, Session};
 use self::link::{Command, Instance, Link, Reply, command, is_unavailable, refusal};
 use crate::Failure;
-use model::{Error, Identity, Key, Result};
+use model::{Error, Identity, Key, Result, Scope};
 use origin::{Origin, Primary};
 use server::Server;
 
@@ -81,7 +82,8 @@ impl Endpoint {
         if !first.is_larder() && first.major_version("redis_version").is_none() {
             return Err(Error::Fatal(format!("{}: the user needs the permission for INFO", first.server.address)));
         }
-        let accepts_replica = first.is_replica() && !first.is_cluster() && !primary.has_sentinel();
+        let accepts_replica =
+            first.is_replica() && !first.is_cluster() && !primary.is_shard() && !primary.has_sentinel();
         let directory =
             Arc::new(Directory { given: origin.server, primary, members: Mutex::default(), discovers: true });
         let session = directory.session(link).await?;
@@ -176,10 +178,19 @@ impl Endpoint {
     }
 
     /// Why the endpoint's keys may be stale, as of the last call.
-    pub fn staleness(&self) -> Option<String> {
-        let is_cut_off = |it: &&Instance| it.field::<String>("master_link_status").is_some_and(|link| link != "up");
-        let replica = self.instances.iter().filter(|it| it.is_replica() && !it.is_larder()).find(is_cut_off)?;
-        Some(format!("{} is a replica that is cut off from its primary", replica.server.address))
+    pub(super) fn staleness(&self) -> Option<String> {
+        self.instances.iter().find_map(|it| Some(format!("{}: {}", it.server.address, it.staleness()?)))
+    }
+
+    /// Why a scan of `scope` may not show the present state of all its keys.
+    pub async fn doubt(&mut self, scope: &Scope) -> Result<Option<String>> {
+        for server in if self.is_larder() { Vec::new() } else { self.servers() } {
+            let asked = async { evidence::ask_staleness(&mut server.connect_plainly().await?).await };
+            if let Some(reason) = asked.await.map_err(|error| Error::Transient(error.to_string()))? {
+                return Ok(Some(format!("{}: {reason}", server.address)));
+            }
+        }
+        self.unlisted_databases(scope).await
     }
 
     /// Sends each command to the server and database of its key.

@@ -1,10 +1,11 @@
 //! Finds the servers that have the data behind an address: itself, the primary that a Sentinel names, or all primaries
 //! of a Redis Cluster.
 
-use super::info;
+use super::evidence::{self, Mode};
 use super::server::{LinkError, Server};
+use crate::replies::is_transient;
 use crate::{ExitError, Outcome, failed};
-use larder_client::{Address, Connection, Error, Options, Topology, Value};
+use larder_client::{Address, Connection, Error, Options, Topology};
 use larder_protocol::SLOTS;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl Origin {
 
     pub(crate) async fn find(&self) -> Result<Primaries, LinkError> {
         let primaries = self.discover().await?;
-        if primaries.cluster.is_some() && primaries.is_migrating().await {
+        if primaries.cluster.is_some() && primaries.is_migrating().await? {
             return Err(LinkError::NotNow("its Redis Cluster is migrating slots".into()));
         }
         Ok(primaries)
@@ -71,14 +72,14 @@ impl Origin {
                 let options = Options { user: None, password: None, ..self.server.options.clone() };
                 let anonymous = Server { options, ..self.server.clone() };
                 match identify(&anonymous).await {
-                    Ok((connection, mode)) if mode == "sentinel" => (anonymous, connection, mode),
+                    Ok((connection, mode)) if mode == Some(Mode::Sentinel) => (anonymous, connection, mode),
                     _ => return Err(refused.into()),
                 }
             }
             Err(error) => return Err(error.into()),
         };
-        match mode.as_str() {
-            "sentinel" => {
+        match mode {
+            Some(Mode::Sentinel) => {
                 let name = self.monitored(&mut connection).await?;
                 let server = self.server.at(named_primary(&mut connection, &name).await?);
                 Ok(Primaries::one(server, Lookup::Sentinel { sentinel: Box::new(asked), name }))
@@ -86,8 +87,11 @@ impl Origin {
             _ if self.master_name.is_some() => {
                 Err(LinkError::Denied("it is no Sentinel: leave --master-name out".into()))
             }
-            "cluster" => self.shards(&mut connection).await,
-            _ => Ok(Primaries::one(asked, Lookup::Fixed)),
+            Some(Mode::Cluster) => self.shards(&mut connection).await,
+            Some(Mode::Standalone) => Ok(Primaries::one(asked, Lookup::Fixed)),
+            None => Err(LinkError::Denied(
+                "it does not show whether it is a shard of a cluster. Permit INFO, CLUSTER SLOTS or EXISTS".into(),
+            )),
         }
     }
 
@@ -109,7 +113,7 @@ impl Origin {
 
     async fn shards(&self, connection: &mut Connection) -> Result<Primaries, LinkError> {
         let topology = topology(connection, &self.server.address).await.map_err(|error| match error {
-            Error::Reply(text) if text.starts_with("NOPERM") => {
+            Error::Reply(text) if !is_transient(&text) => {
                 LinkError::Denied(format!("it is a node of a Redis Cluster, and does not name the others: {text}"))
             }
             error => error.into(),
@@ -148,23 +152,28 @@ impl Primaries {
     }
 
     /// Whether a primary reports a migrating or importing slot.
-    async fn is_migrating(&self) -> bool {
+    async fn is_migrating(&self) -> Result<bool, LinkError> {
         for server in self.servers() {
             let nodes = async { server.connect_plainly().await?.call(&[b"CLUSTER", b"NODES"]).await }.await;
-            let nodes = nodes.as_ref().ok().and_then(Value::as_str).unwrap_or_default();
-            if nodes.contains("->-") || nodes.contains("-<-") {
-                return true;
+            let nodes = nodes.map_err(|error| match error {
+                Error::Reply(text) if !is_transient(&text) => {
+                    LinkError::Denied(format!("only CLUSTER NODES shows whether its slots are migrating: {text}"))
+                }
+                error => error.into(),
+            })?;
+            if nodes.as_str().is_some_and(|nodes| nodes.contains("->-") || nodes.contains("-<-")) {
+                return Ok(true);
             }
         }
-        false
+        Ok(false)
     }
 
     /// Whether slots have moved between shards since the primaries were found, or are moving. A key that moves may be
-    /// missed at both of its primaries, or its deletion at one may arrive after its creation at the other. `None` if no
-    /// node answers.
+    /// missed at both of its primaries, or its deletion at one may arrive after its creation at the other. `None` if a
+    /// primary does not tell.
     pub(crate) async fn have_resharded(&self) -> Option<bool> {
         let Some((nodes, before)) = &self.cluster else { return Some(false) };
-        Some(self.is_migrating().await || shards(&any_topology(nodes).await?).1 != *before)
+        Some(shards(&any_topology(nodes).await?).1 != *before || self.is_migrating().await.ok()?)
     }
 
     /// Fails if slots have moved since the primaries were found.
@@ -175,7 +184,7 @@ impl Primaries {
         match self.have_resharded().await {
             Some(false) => Ok(()),
             Some(true) => Err(failed(format!("{RESHARDED}: keys may be missing. Import again with --replace"))),
-            None => Err(failed("no node of the Redis Cluster reports whether slots have moved meanwhile")),
+            None => Err(failed("the Redis Cluster does not report whether slots have moved meanwhile")),
         }
     }
 }
@@ -193,6 +202,11 @@ impl Primary {
 
     pub(crate) fn has_sentinel(&self) -> bool {
         matches!(self.lookup, Lookup::Sentinel { .. })
+    }
+
+    /// Whether it is one of several primaries of a cluster.
+    pub(crate) fn is_shard(&self) -> bool {
+        matches!(self.lookup, Lookup::Cluster { .. })
     }
 
     /// Asks whether there was a failover. Without an answer the server stays the same.
@@ -219,21 +233,11 @@ impl Primary {
     }
 }
 
-/// Connects, and asks for the server's mode: `standalone`, `sentinel` or `cluster`.
-async fn identify(server: &Server) -> Result<(Connection, String), Error> {
+/// Connects, and finds the server's mode.
+async fn identify(server: &Server) -> Result<(Connection, Option<Mode>), Error> {
     let mut connection = server.connect_plainly().await?;
-    let mode = match info::section(&mut connection, "server").await {
-        Ok(text) => info::field(&text, "redis_mode").or_else(|| info::field(&text, "server_mode")),
-        // A user for replication often may not run INFO, but every user may run HELLO.
-        Err(Error::Reply(reason)) if reason.starts_with("NOPERM") || reason.starts_with("ERR unknown command") => {
-            match connection.call(&[b"HELLO", b"2"]).await {
-                Err(Error::Reply(_)) => None,
-                hello => hello?.get("mode").and_then(Value::as_str).map(str::to_owned),
-            }
-        }
-        Err(error) => return Err(error),
-    };
-    Ok((connection, mode.unwrap_or_default()))
+    let mode = evidence::mode(&mut connection).await?;
+    Ok((connection, mode))
 }
 
 async fn named_primary(sentinel: &mut Connection, name: &str) -> Result<Address, Error> {

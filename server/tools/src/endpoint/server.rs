@@ -10,18 +10,28 @@ pub struct Server {
     pub address: Address,
     pub options: Options,
     pub tls: Option<Tls>,
+    /// Whether its connections may write to a Larder cluster that follows another server.
+    pub(crate) is_follower: bool,
 }
 
 impl Server {
+    pub fn new(address: Address, options: Options, tls: Option<Tls>) -> Self {
+        Self { address, options, tls, is_follower: false }
+    }
+
     /// A connection for commands.
     ///
     /// # Errors
     /// If the server cannot be reached, or refuses the password.
     pub async fn connect(&self) -> Result<Connection, Error> {
-        match &self.tls {
-            Some(tls) => Connection::connect_tls(&self.address, &self.options, tls).await,
-            None => Connection::connect(&self.address, &self.options).await,
+        let mut connection = match &self.tls {
+            Some(tls) => Connection::connect_tls(&self.address, &self.options, tls).await?,
+            None => Connection::connect(&self.address, &self.options).await?,
+        };
+        if self.is_follower {
+            connection.call(&[&b"LARDER"[..], b"FOLLOWER", b"WRITE"]).await?;
         }
+        Ok(connection)
     }
 
     /// Connects in RESP2 without HELLO, so that replies look the same in all server versions.

@@ -218,7 +218,9 @@ impl Endpoint {
             if reply.as_ref().is_err_and(|error| !is_unavailable(error)) {
                 // A failed FUNCTION LIST is harmless if INFO counts no libraries.
                 let memory = self.exchange_at(shard, vec![command!["INFO", "memory"]]).await?.remove(0);
-                if info::field(&text_of(&self.require(memory)?), "number_of_libraries").unwrap_or(0u64) == 0 {
+                let count = info::field::<u64>(&text_of(&self.require(memory)?), "number_of_libraries");
+                // A server without functions has no such field, and does not know the command.
+                if count.map_or_else(|| reply.as_ref().is_err_and(|it| !it.starts_with("NOPERM")), |it| it == 0) {
                     shards.push(BTreeMap::new());
                     continue;
                 }

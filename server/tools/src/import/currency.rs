@@ -3,10 +3,10 @@
 
 use super::link::ReplicationOffset;
 use super::status::{Phase, Status, Stream};
-use crate::endpoint::info;
 use crate::endpoint::server::Server;
+use crate::endpoint::{evidence, info};
 use crate::{ExitError, Outcome, failed, unreachable};
-use larder_client::{Address, Connection, Error};
+use larder_client::{Address, Connection};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -23,47 +23,45 @@ const HOPS_MAX: usize = 8;
 /// What a server says about its replication.
 struct Replication {
     place: ReplicationOffset,
-    /// The server's primary, if it is a replica.
+    is_primary: bool,
+    /// The server's primary, if it names one.
     upstream: Option<Address>,
-}
-
-fn cut_off(text: &str) -> Option<String> {
-    let link = info::field::<String>(text, "master_link_status")?;
-    (link != "up").then(|| "it is a replica that is cut off from its primary".to_owned())
 }
 
 impl Replication {
     async fn of(server: &Server) -> Result<Self, ExitError> {
         let mut connection = server.connect_plainly().await.map_err(unreachable)?;
         let text = info::section(&mut connection, "default").await.map_err(failed)?;
-        cut_off(&text).map_or(Ok(()), |reason| Err(failed(reason)))?;
+        evidence::staleness(&text).map_or(Ok(()), |reason| Err(failed(reason)))?;
         // Before Redis 4, the run id serves as the replication id.
         let history = info::field(&text, "master_replid").or_else(|| info::field(&text, "run_id"));
         let place = history.zip(info::field(&text, "master_repl_offset"));
         let (history, offset) = place.ok_or_else(|| failed("it does not report its replication offset"))?;
         let upstream = info::field::<String>(&text, "master_host").zip(info::field(&text, "master_port"));
-        Ok(Self { place: ReplicationOffset { history, offset }, upstream: upstream.map(|it| Address::new(it.0, it.1)) })
+        let is_primary = info::field::<String>(&text, "role").is_some_and(|role| role == "master");
+        Ok(Self {
+            place: ReplicationOffset { history, offset },
+            is_primary,
+            upstream: upstream.map(|it| Address::new(it.0, it.1)),
+        })
     }
 }
 
 /// Returns the reason once `source` is no longer the stream's primary. Meanwhile records in `stream` whether `source`
-/// is a replica that has lost its own primary.
+/// may lack writes of its own primary.
 pub(super) async fn until_replaced(stream: &Stream, source: &Server) -> String {
-    let (mut connection, mut may_ask) = (None::<Connection>, true);
+    let mut connection = None::<Connection>;
     while stream.primary.locate().await.address == source.address {
-        if may_ask {
-            let asked = async {
-                let open = match connection.take() {
-                    Some(open) => open,
-                    None => source.connect_plainly().await?,
-                };
-                info::section(connection.insert(open), "replication").await
+        let asked = async {
+            let open = match connection.take() {
+                Some(open) => open,
+                None => source.connect_plainly().await?,
             };
-            match asked.await {
-                Ok(text) => *stream.trouble.lock() = cut_off(&text),
-                Err(Error::Reply(reason)) if !crate::replies::is_transient(&reason) => may_ask = false,
-                Err(_) => connection = None,
-            }
+            evidence::ask_staleness(connection.insert(open)).await
+        };
+        match asked.await {
+            Ok(staleness) => *stream.trouble.lock() = staleness.map(str::to_owned),
+            Err(_) => connection = None,
         }
         sleep(WATCH_PERIOD).await;
     }
@@ -74,7 +72,10 @@ pub(super) async fn until_replaced(stream: &Stream, source: &Server) -> String {
 async fn goal(mut source: Server) -> Result<ReplicationOffset, ExitError> {
     let mut state = Replication::of(&source).await?;
     for _ in 0..HOPS_MAX {
-        let Some(upstream) = state.upstream.clone().map(|address| source.at(address)) else { return Ok(state.place) };
+        if state.is_primary {
+            return Ok(state.place);
+        }
+        let Some(upstream) = state.upstream.clone().map(|address| source.at(address)) else { break };
         match timeout(CONNECT_TIMEOUT, Replication::of(&upstream)).await {
             Ok(Ok(next)) if next.place.history == state.place.history => (source, state) = (upstream, next),
             _ => break,

@@ -3,8 +3,8 @@
 //! That server may renew a key at any time, and the renewal may arrive late. So only its DEL may remove the key. Until
 //! the switch-over, every expiry time is stored with an offset of 1,115 years: it is *held*. The true time is thereby
 //! part of the item. It is replicated and saved with it, follows RENAME, COPY and KEEPTTL, and keeps its order for GT,
-//! LT and `volatile-ttl`. Any process can take the offset away again (`release`), also after the one that added it was
-//! killed.
+//! LT and `volatile-ttl`. Clients read the true time (`keyspace::held`), and the cluster takes the offset away when
+//! the [`Hold`](super::Hold) ends.
 
 use bytes::Bytes;
 use larder_base::limits::HELD_EXPIRY_MS;
@@ -57,19 +57,17 @@ fn number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Rewrites the expiry times in a write as held times. Returns whether they belong to hash fields. A malformed write
-/// stays as it is, and the cluster refuses it.
-pub(super) fn hold_write(write: &mut Vec<Bytes>, now_ms: u64) -> bool {
-    rewrite_times(write, now_ms).unwrap_or(false)
+/// Rewrites the expiry times in a write as held times. A malformed write stays as it is, and the cluster refuses it.
+pub(super) fn hold_write(write: &mut Vec<Bytes>, now_ms: u64) {
+    rewrite_times(write, now_ms);
 }
 
-fn rewrite_times(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
+fn rewrite_times(write: &mut Vec<Bytes>, now_ms: u64) -> Option<()> {
     let name = write.first()?.to_ascii_uppercase();
-    let of_fields = name.starts_with(b"H");
     if let Some(form) = Form::of_command(&name) {
         write[2] = form.held(write.get(2)?, now_ms)?;
-        write[0] = if of_fields { "HPEXPIREAT" } else { "PEXPIREAT" }.into();
-        return Some(of_fields);
+        write[0] = if name.starts_with(b"H") { "HPEXPIREAT" } else { "PEXPIREAT" }.into();
+        return Some(());
     }
     let mut at = match name.as_slice() {
         b"SET" => 3,
@@ -79,7 +77,7 @@ fn rewrite_times(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
             let [_, key, time, value] = write.as_slice() else { return None };
             let time = if name == b"SETEX" { EX } else { PX }.held(time, now_ms)?;
             *write = vec!["SET".into(), key.clone(), value.clone(), "PXAT".into(), time];
-            return Some(false);
+            return Some(());
         }
         b"RESTORE" | b"RESTORE-ASKING" => return hold_restore(write, now_ms),
         _ => return None,
@@ -89,7 +87,7 @@ fn rewrite_times(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
         if let Some(form) = Form::of_option(word) {
             write[at + 1] = form.held(write.get(at + 1)?, now_ms)?;
             write[at] = "PXAT".into();
-            return Some(of_fields);
+            return Some(());
         }
         at += match word.to_ascii_uppercase().as_slice() {
             b"FIELDS" => return None,
@@ -100,7 +98,7 @@ fn rewrite_times(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
     }
 }
 
-fn hold_restore(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
+fn hold_restore(write: &mut Vec<Bytes>, now_ms: u64) -> Option<()> {
     let is_absolute = write.get(4..)?.iter().any(|word| word.eq_ignore_ascii_case(b"ABSTTL"));
     if number(&write[2])? > 0 {
         write[2] = if is_absolute { PXAT } else { PX }.held(&write[2], now_ms)?;
@@ -109,51 +107,51 @@ fn hold_restore(write: &mut Vec<Bytes>, now_ms: u64) -> Option<bool> {
         }
     }
     write[3] = rewrite::with_field_expiry(&write[3], held)?.into();
-    Some(true)
+    Some(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::endpoint::held_times::released;
+    use larder_base::limits::true_expiry_ms;
 
     #[test]
     fn held_times_keep_their_order_and_come_back() {
         let times = [0, 1, 1_800_000_000_000, (1 << 44) - 1, 1 << 44, 1 << 45, 1 << 46, u64::MAX];
         assert!(times.map(held).is_sorted());
         for at_ms in times {
-            assert_eq!(released(held(at_ms)), Some(at_ms).filter(|at_ms| *at_ms < 1 << 44));
+            assert_eq!(true_expiry_ms(held(at_ms)), Some(at_ms).filter(|at_ms| *at_ms < 1 << 44));
         }
-        assert_eq!(released(1_800_000_000_000), None, "a second release changes nothing");
+        assert_eq!(true_expiry_ms(1_800_000_000_000), None, "a second release changes nothing");
     }
 
     #[test]
     fn every_way_to_set_a_ttl_is_held() {
         // `@` is the held time of 7,000 ms; it is 2,000 ms now.
-        for (write, expected, of_fields) in [
-            ("expire k 5", "PEXPIREAT k @", false),
-            ("PEXPIRE k 5000 GT", "PEXPIREAT k @ GT", false),
-            ("EXPIREAT k 7", "PEXPIREAT k @", false),
-            ("SETEX k 5 v", "SET k v PXAT @", false),
-            ("PSETEX k 5000 v", "SET k v PXAT @", false),
-            ("SET k ex nx ex 5", "SET k ex nx PXAT @", false),
-            ("SET k v IFEQ px PXAT 7000", "SET k v IFEQ px PXAT @", false),
-            ("GETEX k EXAT 7", "GETEX k PXAT @", false),
-            ("MSETEX 2 ex 1 px 2 PXAT 7000", "MSETEX 2 ex 1 px 2 PXAT @", false),
-            ("RESTORE k 5000 payload", "RESTORE k @ payload ABSTTL", false),
-            ("RESTORE k 7000 payload absttl", "RESTORE k @ payload absttl", false),
-            ("HPEXPIREAT h 7000 NX FIELDS 1 f", "HPEXPIREAT h @ NX FIELDS 1 f", true),
-            ("HSETEX h FNX PXAT 7000 FIELDS 1 f v", "HSETEX h FNX PXAT @ FIELDS 1 f v", true),
+        for (write, expected) in [
+            ("expire k 5", "PEXPIREAT k @"),
+            ("PEXPIRE k 5000 GT", "PEXPIREAT k @ GT"),
+            ("EXPIREAT k 7", "PEXPIREAT k @"),
+            ("SETEX k 5 v", "SET k v PXAT @"),
+            ("PSETEX k 5000 v", "SET k v PXAT @"),
+            ("SET k ex nx ex 5", "SET k ex nx PXAT @"),
+            ("SET k v IFEQ px PXAT 7000", "SET k v IFEQ px PXAT @"),
+            ("GETEX k EXAT 7", "GETEX k PXAT @"),
+            ("MSETEX 2 ex 1 px 2 PXAT 7000", "MSETEX 2 ex 1 px 2 PXAT @"),
+            ("RESTORE k 5000 payload", "RESTORE k @ payload ABSTTL"),
+            ("RESTORE k 7000 payload absttl", "RESTORE k @ payload absttl"),
+            ("HPEXPIREAT h 7000 NX FIELDS 1 f", "HPEXPIREAT h @ NX FIELDS 1 f"),
+            ("HSETEX h FNX PXAT 7000 FIELDS 1 f v", "HSETEX h FNX PXAT @ FIELDS 1 f v"),
         ] {
             let mut words: Vec<Bytes> = write.split(' ').map(Bytes::from).collect();
-            assert_eq!(hold_write(&mut words, 2000), of_fields, "{write}");
+            hold_write(&mut words, 2000);
             assert_eq!(words.join(&b' '), expected.replace('@', &held(7000).to_string()).into_bytes(), "{write}");
         }
         for write in
             ["SET k v", "HSETEX h FIELDS 1 ex 5", "RESTORE k 0 x", "RESTORE k", "EXPIRE k", "SET k v EX", "MSETEX -1"]
         {
             let mut words: Vec<Bytes> = write.split(' ').map(Bytes::from).collect();
-            assert!(!hold_write(&mut words, 2000));
+            hold_write(&mut words, 2000);
             assert_eq!(words.join(&b' '), write.as_bytes());
         }
     }

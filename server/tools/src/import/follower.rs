@@ -1,6 +1,7 @@
 //! Replicates a running server, or all primaries of a Redis Cluster: a full sync, then the stream of writes.
 
 use super::feed::WriteStream;
+use super::hold::LAPSED;
 use super::link::Link;
 use super::status::{Phase, Status, Stream};
 use super::writes::{deletes_documents, search_write};
@@ -32,9 +33,8 @@ const SLOTS_PERIOD: Duration = Duration::from_secs(2);
 /// Replicates a source server into a cluster. The owner must release `hold` afterwards, however replication has ended.
 pub struct SourceFollower {
     pub origin: Origin,
-    /// A node of the cluster.
-    pub target: Server,
-    pub hold: Arc<Hold>,
+    /// The hold on the cluster that receives the data.
+    pub hold: Hold,
     /// Directory for received data that is not stored yet.
     pub directory: PathBuf,
     /// Whether the cluster may be flushed for another full sync if the server cannot resume its stream.
@@ -71,7 +71,11 @@ impl SourceFollower {
     /// If the server sends nothing, or the cluster takes nothing.
     pub async fn run(&self) -> Result<Infallible, ExitError> {
         loop {
-            match self.sync_and_replicate().await {
+            let stopped = tokio::select! {
+                stopped = self.sync_and_replicate() => stopped,
+                stopped = self.until_hold_breaks() => Err(stopped),
+            };
+            match stopped {
                 Ok(never) => match never {},
                 Err(StopReason::Failed(failure)) => return Err(failure),
                 Err(StopReason::Gap(reason)) if self.may_begin_again => {
@@ -86,14 +90,28 @@ impl SourceFollower {
         }
     }
 
+    async fn until_hold_breaks(&self) -> StopReason {
+        loop {
+            tokio::time::sleep(PAUSE).await;
+            let has_keys = matches!(self.status.phase(), Phase::Storing(_) | Phase::Following);
+            match self.hold.has_lapsed().await {
+                Err(lost) if self.hold.is_lost() => return lost.into(),
+                Ok(true) if has_keys => return StopReason::Gap(LAPSED.to_owned()),
+                _ => {}
+            }
+        }
+    }
+
     async fn sync_and_replicate(&self) -> Result<Infallible, StopReason> {
+        self.hold.begin().await?;
+        self.hold.has_lapsed().await?;
+        if has_lease(&self.hold.target).await == Some(true) {
+            return Err(self.hold.lose("a mirror writes to this cluster. Stop that mirror first").into());
+        }
         let primaries = self.find_primaries().await?;
         self.refuse_echo(&primaries, &[]).await?;
         let snapshots = self.receive_all(&primaries).await?;
         self.refuse_echo(&primaries, &snapshots).await?;
-        if has_lease(&self.target).await == Some(true) {
-            return Err(failed("a mirror writes to this cluster. Stop that mirror first").into());
-        }
         // A source that restarted empty must not wipe the data here.
         if self.status.has_items() && !has_item(&snapshots, |_| true).await.map_err(failed)? {
             let name = &self.origin.server.address;
@@ -105,7 +123,7 @@ impl SourceFollower {
         let repeating = shards.into_iter().map(|(target, feed, stream)| self.repeat(target, feed, stream, is_sharded));
         let watching = async {
             if let Some(source) = primaries.servers().first() {
-                survey::warn_of_users(source, &self.target, self.report_warning).await;
+                survey::warn_of_users(source, &self.hold.target, self.report_warning).await;
             }
             until_resharded(&primaries).await
         };
@@ -130,13 +148,6 @@ impl SourceFollower {
         Ok(())
     }
 
-    async fn connect(&self) -> Result<Target, ExitError> {
-        let target = Target::connect(self.target.clone(), true, self.report_warning).await;
-        let mut target = target.map_err(unreachable)?;
-        target.hold = Some(Arc::clone(&self.hold));
-        Ok(target)
-    }
-
     /// Replaces the cluster's data with the snapshots. Each primary gets a connection of its own, since its stream
     /// selects databases and opens transactions.
     async fn store_all(&self, snapshots: Vec<Snapshot>) -> Result<Vec<(Target, WriteStream, Arc<Stream>)>, ExitError> {
@@ -144,9 +155,10 @@ impl SourceFollower {
         let mut done = LoadProgress { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
         let (mut shards, mut uncopied) = (Vec::new(), ImportStats::default());
         for snapshot in snapshots {
-            let mut target = self.connect().await?;
+            let mut target =
+                Target::connect(self.hold.target.clone(), true, self.report_warning).await.map_err(unreachable)?;
             if shards.is_empty() {
-                self.hold.begin(&mut target.connection).await;
+                self.hold.prepare_full_sync().await?;
                 // Keys that the source does not have must not stay.
                 target.empty().await?;
             }
@@ -322,7 +334,7 @@ impl Target {
                 let present = indexes::list(&mut server).await?;
                 let drops = indexes::plan(&none, &present, true, &|_| true);
                 none.describe(&indexes::execute(&mut server, drops).await?).into_iter().for_each(self.report_warning);
-                super::release::delete_all(&mut self.connection, self.database).await
+                super::deletion::delete_all(&mut self.connection, self.database).await
             }
             reply => reply.map(drop),
         };

@@ -7,10 +7,12 @@
 //!                                +--> Spool --> Feed: writes ---+  |      Follower: this for each primary
 //! Files: RDB, AOF, appendonlydir --> items, then commands ---------+
 //! ```
-//! While writes are replayed, no key expires: a [`Hold`] lasts from the first item to the last write.
+//! While writes are replayed, no key is removed for its TTL, and no client writes: a [`Hold`] lasts from the first
+//! item to the last write.
 
 mod aof;
 mod currency;
+mod deletion;
 mod evictions;
 mod expiry;
 mod feed;
@@ -20,7 +22,6 @@ mod handoff;
 mod hold;
 mod link;
 mod manifest;
-mod release;
 mod sample;
 pub mod sentinels;
 mod spool;
@@ -33,8 +34,7 @@ mod writes;
 pub use evictions::Evictions;
 pub use files::Files;
 pub use follower::SourceFollower;
-pub use hold::{ADVICE, HOLDING, Hold, RELEASING};
-pub use release::ReleaseSummary;
+pub use hold::{ADVICE, Hold};
 pub use sample::{Sample, SampledKey};
 pub use status::{Phase, Status};
 pub use target::{ImportStats, LoadProgress, Target};

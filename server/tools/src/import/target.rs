@@ -1,6 +1,5 @@
 //! The target of an import: the node that receives the items and writes.
 
-use super::Hold;
 use super::evictions::ExpiryTimes;
 use super::expiry::{held, hold_write};
 use super::follower::StopReason;
@@ -22,7 +21,6 @@ use larder_rdb::file::{FileItem, FileValue};
 use larder_rdb::module_aux::ModuleData;
 use larder_rdb::rewrite;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum items and bytes per batch. Other clients wait while a batch is stored, so small batches protect their
@@ -111,8 +109,6 @@ pub struct Target {
     pub(crate) database: u64,
     pub(super) handoff: Handoff,
     pub replace: bool,
-    /// If set, expiry times are stored as held times (see `expiry`).
-    pub hold: Option<Arc<Hold>>,
     /// Whether the source has other shards, whose connections replay the same changes of functions and indexes.
     pub(super) is_one_of_many_shards: bool,
     /// The source's replication offset after its search indexes were listed. Writes before it are replayed against
@@ -166,7 +162,6 @@ impl Target {
             database: 0,
             handoff: Handoff::default(),
             replace,
-            hold: None,
             is_one_of_many_shards: false,
             indexes_offset: None,
             stream_database: 0,
@@ -181,6 +176,14 @@ impl Target {
             commands: None,
             report_warning,
         })
+    }
+
+    /// Begins a hold, and writes under it: expiry times are then stored as held times (see `expiry`).
+    pub async fn begin_hold(&mut self, hold: &super::Hold) -> Outcome {
+        hold.begin().await?;
+        self.server = hold.target.clone();
+        self.connection = connect(&self.server).await.map_err(unreachable)?;
+        Ok(())
     }
 
     /// Switches to large batches, at the cost of other clients' latency.
@@ -259,12 +262,9 @@ impl Target {
             }
         };
         let mut deadline_ms = item.deadline_ms;
-        if let Some(hold) = &self.hold {
+        if self.server.is_follower {
             deadline_ms = deadline_ms.map(held);
-            if let Some(with_held_fields) = rewrite::with_field_expiry(&payload, held) {
-                hold.note_fields();
-                payload = with_held_fields;
-            }
+            payload = rewrite::with_field_expiry(&payload, held).unwrap_or(payload);
         }
         if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= clock::unix_ms()) {
             self.stats.expired += 1;
@@ -436,14 +436,8 @@ impl Target {
         for write in unknown.into_iter().filter(|write| !is_about_producers(write)) {
             refused.push(self.refuse_write(&write, "the cluster has no such command"));
         }
-        if let Some(hold) = &self.hold {
-            let now_ms = clock::unix_ms();
-            for write in &mut writes {
-                if hold_write(write, now_ms) {
-                    hold.note_fields();
-                }
-            }
-        }
+        let now_ms = clock::unix_ms();
+        writes.iter_mut().for_each(|write| hold_write(write, now_ms));
         let replies = self.connection.pipeline(&writes).await;
         writes.iter().for_each(|write| self.handoff.note(write, &mut self.database));
         for (write, reply) in writes.iter().zip(replies) {

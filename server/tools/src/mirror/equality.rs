@@ -1,7 +1,7 @@
 //! Decides whether two servers have the same state of a key. Encodings, and whatever has expired, never count.
 
-use crate::endpoint::held_times::released;
 use crate::endpoint::model::{Item, Tolerance};
+use larder_base::limits::true_expiry_ms;
 use larder_client::Value;
 use larder_commands::generic::CanonicalValue;
 use larder_rdb::rewrite::portable;
@@ -90,7 +90,7 @@ impl Equality {
     }
 
     fn true_time(self, at_ms: u64) -> u64 {
-        released(at_ms).filter(|_| self.tolerance == Tolerance::Replayed).unwrap_or(at_ms)
+        true_expiry_ms(at_ms).filter(|_| self.tolerance == Tolerance::Replayed).unwrap_or(at_ms)
     }
 }
 

@@ -37,10 +37,11 @@ pub(super) async fn run(
     if let Ok(primary) = origin.first_primary().await {
         pause_warning(&primary).await.into_iter().for_each(report_warning);
     }
+    let hold = Hold::of_import(remote.server());
     let marker = target.connection.call(&[b"EXISTS", MARKER_KEY.as_bytes()]).await;
     if !target.replace && marker.is_ok_and(|count| count.as_i64() == Some(1)) {
         report_warning(format!("{} has a copy that was made without PSYNC: resuming it", remote.address));
-        return follow_keys::run(remote, matches, origin, evictions).await;
+        return follow_keys::run(remote, matches, origin, &hold, evictions).await;
     }
     let (present, is_dry_run) = (keys(remote).await?.0, matches.get_flag("dry-run"));
     if target.replace {
@@ -49,33 +50,47 @@ pub(super) async fn run(
     if is_dry_run {
         return Ok(());
     }
-    let has_keys = present > 0;
-    let search = info::section(&mut target.connection, "search").await.unwrap_or_default();
-    if (has_keys || info::field(&search, "search_number_of_indexes") > Some(0u64)) && !target.replace {
-        let what = if has_keys { "keys" } else { "search indexes" };
-        return Err(failed(format!("{} has {what}. --replace deletes them all first", remote.address)));
-    }
-    let may_begin_again = target.replace;
-    drop(target);
+    require_empty(remote, &mut target).await?;
     let follower = SourceFollower {
         origin,
-        target: remote.server(),
-        hold: Arc::new(Hold::new(remote.server())),
+        hold,
         directory: std::env::temp_dir(),
-        may_begin_again,
+        may_begin_again: target.replace,
         report_warning,
         status: Arc::default(),
     };
     let mut signals = Signals::new()?;
-    let followed = follow_until_signal(&follower, evictions, remote.json, &mut signals, progress).await;
+    follower.hold.begin().await?;
+    let following = async {
+        // A client may have written just before the hold.
+        require_empty(remote, &mut target).await?;
+        drop(target);
+        follow_until_signal(&follower, evictions, remote.json, &mut signals, progress).await?;
+        follower.hold.check().await
+    };
+    let followed = following.await;
     if let Some(refusal) = follower.status.psync_refusal() {
         progress.end();
         let name = &follower.origin.server.address;
         report_warning(format!("{name} refuses PSYNC ({}): copying keys as they change instead", refusal.trim()));
-        return follow_keys::run(remote, matches, follower.origin, evictions).await;
+        return follow_keys::run(remote, matches, follower.origin, &follower.hold, evictions).await;
     }
     release(followed, &follower.hold, &mut signals, progress).await?;
     verify(remote, &follower, evictions, progress).await
+}
+
+/// Fails if the full sync would delete data without `--replace`.
+async fn require_empty(remote: &Remote, target: &mut Target) -> Outcome {
+    if target.replace {
+        return Ok(());
+    }
+    let search = info::section(&mut target.connection, "search").await.unwrap_or_default();
+    let what = match keys(remote).await?.0 {
+        0 if info::field(&search, "search_number_of_indexes") > Some(0u64) => "search indexes",
+        0 => return Ok(()),
+        _ => "keys",
+    };
+    Err(failed(format!("{} has {what}. --replace deletes them all first", remote.address)))
 }
 
 /// Compares the cluster with the source that it has followed.
@@ -84,7 +99,7 @@ async fn verify(remote: &Remote, follower: &SourceFollower, evictions: &Eviction
     let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
     primaries.check_slots().await?;
     let servers = primaries.servers();
-    let compared = sampling::with_servers(&servers, &follower.target, None).await?;
+    let compared = sampling::with_servers(&servers, &remote.server(), None).await?;
     let evicted = evictions.count().await;
     progress.end();
     let refused = follower.status.refused();

@@ -7,10 +7,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::model::{Attributes, Item, Key, Read, Scope, Store};
 use crate::endpoint::origin::Origin;
 use crate::endpoint::server::Server;
-use crate::import::{
-    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, ReleaseSummary, Sample, Target, holds_only_first_load,
-    survey,
-};
+use crate::import::{Evictions, Files, Hold, ImportStats, LoadProgress, Sample, Target, holds_only_first_load, survey};
 use crate::replies::retry;
 use crate::{ExitError, Outcome, failed, misconfigured, report_warning, say};
 use clap::ArgMatches;
@@ -21,7 +18,6 @@ use serde_json::json;
 use siphasher::sip::SipHasher13;
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
-use std::sync::Arc;
 
 /// How far the clocks of the nodes may be ahead of this machine's.
 const CLOCK_SKEW_MS: u64 = 5000;
@@ -36,8 +32,8 @@ struct Findings {
     /// Keys lost since they were stored, according to the key count and to the nodes' eviction counters.
     missing: Option<u64>,
     evicted: u64,
-    /// Why the source may have been outdated.
-    staleness: Option<String>,
+    /// Why the source may have been outdated, or seen only in part.
+    doubt: Option<String>,
 }
 
 /// Runs the command.
@@ -138,13 +134,15 @@ pub async fn load_files(
     let files = Files::check(path, report_warning).await?;
     let mut target = Target::connect(server.clone(), false, report_warning).await.map_err(failed)?;
     target.use_large_batches();
-    let (evictions, hold) = (Evictions::watch(&mut target).await, Arc::new(Hold::new(server.clone())));
+    let (evictions, hold) = (Evictions::watch(&mut target).await, Hold::of_import(server.clone()));
     if files.commands > 0 {
-        hold.begin(&mut target.connection).await;
-        target.hold = Some(Arc::clone(&hold));
+        target.begin_hold(&hold).await?;
     }
     files.store(&mut target, on_progress).await?;
-    hold.release(|_| {}).await?;
+    if files.commands > 0 {
+        hold.check().await?;
+        hold.release(|_| {}).await?;
+    }
     target.stats.notes().for_each(report_warning);
     verdict(&target.stats, &Findings { evicted: evictions.count().await, ..Findings::default() })?;
     Ok(Endpoint::direct(server.clone()).await?.key_count(&Scope::default()).await?)
@@ -158,47 +156,49 @@ async fn replay(remote: &Remote, files: &Files, target: &mut Target, progress: &
             remote.address
         )));
     }
-    let (hold, mut signals) = (Arc::new(Hold::new(remote.server())), Signals::new()?);
-    hold.begin(&mut target.connection).await;
-    target.hold = Some(Arc::clone(&hold));
+    let (hold, mut signals) = (Hold::of_import(remote.server()), Signals::new()?);
+    target.begin_hold(&hold).await?;
     let storing = files.store(target, |loaded| show_loaded(progress, loaded));
     let stored = signals
         .interrupt(storing, "interrupted before the end of the AOF: delete what was imported, and begin again")
         .await;
-    target.stats.expired = release(stored, &hold, &mut signals, progress).await?.expired;
-    if let Ok((here, _)) = keys(remote).await {
-        target.stats.stored = here;
+    let stored = async {
+        stored?;
+        hold.check().await
+    }
+    .await;
+    let before = keys(remote).await;
+    release(stored, &hold, &mut signals, progress).await?;
+    if let (Ok((before, _)), Ok((here, _))) = (before, keys(remote).await) {
+        (target.stats.stored, target.stats.expired) = (here, before.saturating_sub(here));
     }
     Ok(())
 }
 
 /// `larder import --finish`.
 async fn finish(remote: &Remote, progress: &Progress) -> Outcome {
-    let released = release(Ok(()), &Hold::abandoned(remote.server()), &mut Signals::new()?, progress).await?;
+    let before = keys(remote).await?.0;
+    let restored = release(Ok(()), &Hold::of_import(remote.server()), &mut Signals::new()?, progress).await?;
+    let expired = before.saturating_sub(keys(remote).await?.0);
     match remote.json {
-        true => say(json!({ "restored": released.keys, "expired": released.expired })),
-        false => say(format_args!("TTLs restored: {}; keys that had expired: {}", released.keys, released.expired)),
+        true => say(json!({ "restored": restored, "expired": expired })),
+        false => say(format_args!("TTLs restored: {restored}; keys that had expired: {expired}")),
     }
     Ok(())
 }
 
-/// Ends a hold, whatever the `outcome` of the work under it was. Fails if either does.
+/// Ends a hold, whatever the `outcome` of the work under it was. Fails if either does. Returns how many TTLs were held.
 pub(super) async fn release(
     outcome: Outcome,
     hold: &Hold,
     signals: &mut Signals,
     progress: &Progress,
-) -> Result<ReleaseSummary, ExitError> {
+) -> Result<u64, ExitError> {
     progress.end();
     signals.ignore_hangups();
-    let releasing = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys")));
-    let reason = format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}");
-    let released = signals.interrupt(releasing, &reason).await;
+    let releasing = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} to go")));
+    let released = signals.interrupt(releasing, "interrupted: the cluster restores the remaining TTLs by itself").await;
     progress.end();
-    let released = released.and_then(|released| match released.is_deferred {
-        true => Err(failed("TTLs stay on hold until another import, or REPLICAOF, has ended")),
-        false => Ok(released),
-    });
     match (outcome, released) {
         (Ok(()), released) => released,
         (Err(failure), Ok(_)) => Err(failure),
@@ -286,7 +286,7 @@ fn verdict(stats: &ImportStats, found: &Findings) -> Outcome {
         reasons.push(format!("keys that could not be stored: {lost}"));
     }
     reasons.extend(stats.left_out_reason());
-    reasons.extend(found.staleness.iter().map(|reason| format!("{reason}, so the copy may lack writes")));
+    reasons.extend(found.doubt.iter().map(|reason| format!("the copy may be incomplete: {reason}")));
     if reasons.is_empty() { Ok(()) } else { Err(failed(reasons.join("; "))) }
 }
 
@@ -321,19 +321,21 @@ async fn from_servers(
     let mut indexes = Endpoint::indexes_of_all(&servers).await?;
     indexes.all.retain(|index| scope.database.is_none_or(|only| only == index.database));
     target.add_indexes(&indexes).await?;
-    let (mut read, staleness) = (0, sources.iter().find_map(Endpoint::staleness));
+    let (mut read, mut doubt) = (0, None);
     for mut source in sources {
+        doubt = doubt.or(source.doubt(scope).await?);
         copy_keys(&mut source, scope, target, |count, stored| {
             read += count;
             progress.show_bar("copying", read, total, format_args!("{stored} keys"));
         })
         .await?;
+        doubt = doubt.or(source.doubt(scope).await?);
     }
     target.send().await?;
     progress.end();
     primaries.check_slots().await?;
     let compared = if_compared(sampling::with_servers(&servers, &remote.server(), scope.database).await);
-    Ok(Findings { compared, staleness, ..Findings::default() })
+    Ok(Findings { compared, doubt, ..Findings::default() })
 }
 
 /// Warns of the source's users, and records in `stats` what its modules keep outside keys.

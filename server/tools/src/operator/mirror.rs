@@ -8,8 +8,7 @@ use super::{Progress, Remote, STATUS, comparison};
 use crate::endpoint::model::{Error, Feed, Scope};
 use crate::endpoint::origin::Origin;
 use crate::endpoint::wire::ChangeFeed;
-use crate::endpoint::{Endpoint, View};
-use crate::import::{HOLDING, RELEASING};
+use crate::endpoint::{Endpoint, View, info};
 use crate::mirror::copier::{Mirror, Report, check_echo};
 use crate::mirror::target::fitness::memory_warnings;
 use crate::mirror::target::{Claim, MirrorTarget};
@@ -59,11 +58,11 @@ pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> 
     let name = matches.get_one::<String>("name").cloned().unwrap_or_else(|| origin.server.address.to_string());
     let mut connection = remote.connect().await.map_err(|error| remote.explain(error))?;
     connection.call(&[b"LARDER", b"CHANGES", b"READ"]).await.map_err(|error| remote.explain(error))?;
-    let holders = connection.call(&[b"PUBSUB", b"NUMSUB", HOLDING.as_bytes(), RELEASING.as_bytes()]).await;
-    if matches!(&holders, Err(larder_client::Error::Reply(text)) if text.starts_with("NOPERM")) {
-        return Err(failed("the user needs +pubsub|numsub, by which a running import is detected"));
-    }
-    if holders.is_ok_and(|all| [HOLDING, RELEASING].iter().any(|it| all.get(it).and_then(|it| it.as_i64()) > Some(0))) {
+    let replication = info::section(&mut connection, "replication").await.map_err(|error| match error {
+        larder_client::Error::Reply(_) => failed("the user needs +info, by which a running import is detected"),
+        error => remote.explain(error),
+    })?;
+    if info::is_following(&replication) {
         return Err(failed("an import or REPLICAOF writes to this cluster, so changes could echo: finish that first"));
     }
     drop(connection);

@@ -116,7 +116,7 @@ impl Remote {
 
     /// The node's address and credentials.
     fn server(&self) -> Server {
-        Server { address: self.address.clone(), options: self.options.clone(), tls: self.tls.clone() }
+        Server::new(self.address.clone(), self.options.clone(), self.tls.clone())
     }
 
     async fn connect(&self) -> Result<Connection, Error> {

@@ -5,9 +5,11 @@ use super::url::origin_of;
 use crate::endpoint::markers::MARKER_KEY;
 use crate::endpoint::model::{Key, Read};
 use crate::endpoint::origin::Origin;
-use crate::endpoint::{Endpoint, wire};
+use crate::endpoint::server::Server;
+use crate::endpoint::{Endpoint, info, wire};
 use crate::mirror::target::Marker;
 use crate::mirror::target::promotion::{make_durable, promote};
+use crate::replies::{retry, text_of};
 use crate::{ExitError, Outcome, failed, say, with_notice};
 use clap::ArgMatches;
 use larder_base::clock;
@@ -18,6 +20,7 @@ use std::time::Duration;
 
 /// Timeout for reading the marker: `larder status` must not wait for a partition that has no leader.
 const MARKER_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Marker age at which its mirror counts as not running. A mirror renews its marker each second.
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
@@ -70,6 +73,14 @@ impl Standby {
     }
 }
 
+/// Waits until an import has noticed the promotion, and has ended its hold.
+async fn until_writable(target: &mut Endpoint) -> Outcome {
+    while info::is_following(&text_of(&retry(async || target.call(&["INFO", "replication"]).await).await?)) {
+        tokio::time::sleep(POLL_PERIOD).await;
+    }
+    Ok(())
+}
+
 /// Promotes the server at the URL, or else the cluster of the node.
 pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let origin = match matches.get_one::<String>("URL") {
@@ -80,11 +91,20 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
             Origin { server: remote.server(), master_name: None }
         }
     };
-    let target = &mut Endpoint::connect(origin).await?;
+    let target = &mut Endpoint::connect(origin.clone()).await?;
+    // An import without PSYNC is a mirror that keeps other clients from writing.
+    let is_import = target.instance().is_following();
+    if is_import {
+        let server = Server { is_follower: true, ..origin.server };
+        *target = Endpoint::connect(Origin { server, ..origin }).await?;
+    }
     let notice = format!("waiting for {target}: if its writes are paused, send it CLIENT UNPAUSE");
     let Some(marker) = with_notice(promote(target), notice).await? else {
         return Err(failed(format!("{target} is no mirror's target, or was promoted already")));
     };
+    if is_import {
+        with_notice(until_writable(target), "waiting for the import to stop: end it if it does not".into()).await?;
+    }
     let standby = Standby::of(&marker);
     let notice = format!("{target} is the primary now: waiting until it has saved that");
     with_notice(make_durable(target), notice).await.map_err(|error| {

@@ -7,6 +7,7 @@ pub mod changes;
 mod check;
 mod credentials;
 pub mod events;
+mod follower;
 mod hot_spots;
 mod mirrors;
 mod protection;
@@ -54,6 +55,7 @@ pub static LARDER: CommandSpec = CommandSpec {
         &CORDON,
         &DRAIN,
         &events::EVENTS,
+        &follower::FOLLOWER,
         &HELP,
         &crate::search::INDEXES,
         &KEYS,

@@ -294,6 +294,7 @@ fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
 
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
 fn replication(context: &ConnectionContext<'_>, out: &mut String) {
+    let is_following = u8::from(context.node.clients().following.is_active((context.node.env().boot_ns)()));
     match context.node.followed() {
         None => match crate::server::role::read_master(context) {
             None => field(out, "role", "master"),
@@ -304,7 +305,7 @@ fn replication(context: &ConnectionContext<'_>, out: &mut String) {
                 field(out, "master_link_status", "up");
                 field(out, "master_sync_in_progress", 0);
                 field(out, "slave_repl_offset", 0);
-                field(out, "slave_read_only", 0);
+                field(out, "slave_read_only", is_following);
             }
         },
         Some(followed) => {
@@ -319,9 +320,10 @@ fn replication(context: &ConnectionContext<'_>, out: &mut String) {
             field(out, "master_sync_in_progress", u8::from(followed.state == FollowState::Copying));
             field(out, "slave_read_repl_offset", followed.received);
             field(out, "slave_repl_offset", followed.repeated);
-            field(out, "slave_read_only", 0);
+            field(out, "slave_read_only", is_following);
         }
     }
+    field(out, "following", is_following);
     field(out, "connected_slaves", 0);
     field(out, "master_failover_state", "no-failover");
     field(out, "master_replid", &context.node.facts().run_id);

@@ -162,6 +162,7 @@ impl Run<'_> {
             touch: (!options.no_touch).then_some(self.tick),
             databases: options.databases,
             level: self.setup.level,
+            held_ttls: self.setup.held_ttls,
             seed,
             events: events.or((self.accesses.notes_misses && !handler.1).then_some(&mut self.accesses.misses)),
             scripts: Some(&self.setup.scripts),

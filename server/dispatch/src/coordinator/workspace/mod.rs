@@ -64,6 +64,8 @@ pub(super) struct Setup {
     pub hash_seed: HashSeed,
     pub seed: u64,
     pub level: FeatureLevel,
+    /// See [`Context::held_ttls`].
+    pub held_ttls: bool,
     pub map: Arc<KeyMap>,
     /// The partitions that the commands may use.
     pub partitions: Vec<PartitionId>,
@@ -111,6 +113,7 @@ impl Setup {
             confinement: self.confinement(),
             is_full: self.is_full,
             level: self.level,
+            held_ttls: self.held_ttls,
             ..Context::new(keyspace, clock::ms_of(tick))
         }
     }

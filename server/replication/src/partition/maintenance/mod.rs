@@ -8,6 +8,7 @@ mod evicted_queues;
 mod eviction;
 mod forecast;
 pub(crate) mod rank;
+mod release;
 mod shedding;
 mod sweep;
 #[cfg(test)]
@@ -80,6 +81,7 @@ pub struct Maintenance {
     /// Boot time before which no invalidations are swept.
     sweep_due_ns: AtomicU64,
     pause: OnceLock<Arc<Pause>>,
+    release: OnceLock<release::Release>,
     budget: Arc<MemoryBudget>,
     stats: Arc<Stats>,
     env: Env,
@@ -127,6 +129,7 @@ impl Maintenance {
             forecaster: Mutex::default(),
             sweep_due_ns: AtomicU64::new(0),
             pause: OnceLock::new(),
+            release: OnceLock::new(),
             budget,
             stats,
             env,
@@ -474,7 +477,7 @@ impl Maintenance {
         if self.is_eviction_paused() {
             return false;
         }
-        more |= !self.is_paused() && self.remove_expired();
+        more |= !self.is_paused() && self.remove_expired() | release::release_ttls(self);
         more |= self.enforce_quotas();
         if self.limit_bytes() > 0 {
             more |= self.shrink();

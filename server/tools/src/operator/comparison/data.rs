@@ -3,13 +3,13 @@
 use super::recheck::{Kind, Mismatch, recheck};
 use super::report::{Findings, Report};
 use crate::endpoint::Endpoint;
-use crate::endpoint::held_times::released;
 use crate::endpoint::model::{Error, Key, Read, Result, Scope, Store, Tolerance};
 use crate::mirror::equality::{Equality, digest};
 use crate::operator::Progress;
 use crate::replies::retry;
 use bytes::Bytes;
 use larder_base::clock;
+use larder_base::limits::true_expiry_ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -159,7 +159,7 @@ fn count(reads: [&Read; 2], report: &mut Report) {
     report.omitted += u64::from(reads.contains(&&Read::Omitted));
     for read in reads {
         match read {
-            Read::Present(item) => report.ttls_on_hold |= item.deadline_ms.and_then(released).is_some(),
+            Read::Present(item) => report.ttls_on_hold |= item.deadline_ms.and_then(true_expiry_ms).is_some(),
             Read::Unreadable(reason) => report.read_error = Some(reason.clone()),
             _ => {}
         }

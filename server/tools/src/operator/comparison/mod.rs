@@ -12,7 +12,7 @@ use super::{Progress, Remote};
 use crate::endpoint::Endpoint;
 use crate::endpoint::model::{Result, Scope, Store, Tolerance};
 use crate::endpoint::origin::Origin;
-use crate::import::{ADVICE, HOLDING, RELEASING};
+use crate::import::ADVICE;
 use crate::mirror::copier;
 use crate::mirror::target::fitness::obstacles;
 use crate::replies::retry;
@@ -48,7 +48,7 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         return Err(failed(format!("{source} and {target} are the same cluster")));
     }
     let tolerance = if source.is_larder() { Tolerance::Exact } else { Tolerance::Replayed };
-    let may_hold_ttls = source.is_larder() || may_be_importing(target).await;
+    let may_hold_ttls = source.is_larder() || target.instance().is_following();
     let (max_lag, progress) = (seconds("max-lag").unwrap_or_default(), Progress::new(remote.json));
     let pair = Pair { source, target, scope, tolerance, max_lag, is_mirror: false };
     let report = examine(pair, seconds("reads"), &progress).await;
@@ -58,8 +58,8 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     if report.different() > 0 {
         let hint = if report.saw_writes { ". Writes are going on; if one side lags, raise --max-lag" } else { "" };
         Err(failed(format!("{source} and {target} differ{hint}")))
-    } else if let Some(reason) = source.staleness() {
-        Err(failed(format!("{reason}, so it may lack writes. Compare with the primary")))
+    } else if let Some(reason) = retry(async || source.doubt(scope).await).await? {
+        Err(failed(format!("the comparison may be incomplete: {reason}")))
     } else if report.ttls_on_hold && !may_hold_ttls {
         Err(failed(format!("TTLs at {target} are on hold, and no import is running. {ADVICE}")))
     } else if report.unsupported.as_ref().is_some_and(Unsupported::affects_applications) {
@@ -67,11 +67,6 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     } else {
         Ok(())
     }
-}
-
-async fn may_be_importing(cluster: &mut Endpoint) -> bool {
-    let Ok(counts) = cluster.call(&["PUBSUB", "NUMSUB", HOLDING, RELEASING]).await else { return true };
-    counts.as_slice().unwrap_or_default().iter().any(|count| count.as_i64() > Some(0))
 }
 
 /// Runs all comparisons. The keys come last, so that a missing permission shows before the longest step.
