@@ -99,6 +99,14 @@ fn a_full_cache_serves_through_trouble_at_one_node() {
 
 #[test]
 #[ignore = "runs in .ci/long"]
+fn time_returns_to_corrected_clocks() {
+    let mut report = run(0..16, Focus::on(&[Feature::LowLoad, Feature::Wal], &[Fault::WrongClocks]));
+    report.take(run(0..8, Focus::on(&[Feature::LowLoad, Feature::Migrations], &[Fault::WrongClocks])));
+    assert!(counted(&report, "expiry times checked after a correction of clocks") > 1000);
+}
+
+#[test]
+#[ignore = "runs in .ci/long"]
 fn one_redirect_suffices_in_planned_changes() {
     let report = run(0..4, Focus::on(&[Feature::LowLoad], &[Fault::PlannedChanges]));
     assert!(counted(&report, "redirects that cluster clients have followed") > 100);

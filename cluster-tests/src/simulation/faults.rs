@@ -6,8 +6,8 @@ use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
 use super::{
-    absences, cluster_clients, full_cache, operator, outages, panics, power, pubsub, restarts, saved_keys, slowness,
-    timed,
+    absences, clocks, cluster_clients, full_cache, operator, outages, panics, power, pubsub, restarts, saved_keys,
+    slowness, timed,
 };
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
@@ -146,6 +146,8 @@ factors! {
         LostMajority: "lost-majority", 10;
         /// Leaders and the mode change, and nodes join, restart and are drained, while cluster clients follow MOVED.
         PlannedChanges: "planned-changes", 10;
+        /// Any number of wall clocks are far ahead or behind for a while, and are then corrected.
+        WrongClocks: "wrong-clocks", 20;
     }
 }
 
@@ -188,6 +190,7 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::EvenDelays,
     Fault::LostMajority,
     Fault::PlannedChanges,
+    Fault::WrongClocks,
 ];
 
 /// Scenarios that bound how long commands take.
@@ -287,17 +290,14 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::CutOneWay | Fault::CutPair | Fault::CutOff => cut(cluster, fault, no),
         Fault::CutLeader => timed::cut_off(cluster).await,
         Fault::LongSilence => pubsub::silence(cluster, index, no, pid).await,
-        Fault::ClockJump => jump_clock(cluster, no, pid),
-        Fault::ClockDrift => drift_clock(cluster, no, pid),
+        Fault::ClockJump => clocks::jump(cluster, no, pid),
+        Fault::ClockDrift => clocks::drift(cluster, no, pid),
         Fault::Transfer => transfer(cluster),
         Fault::DeafTransfer => timed::transfer_deafly(cluster).await,
         Fault::Join => join(cluster, plan),
         Fault::Drain => drain(cluster, no),
         Fault::Stop => stop_two(cluster),
-        Fault::MetadataElection => {
-            record_fault(cluster, "the metadata group gets another leader");
-            cluster.metadata.depose(cluster.metadata.leader());
-        }
+        Fault::MetadataElection => depose_metadata_leader(cluster),
         Fault::LoseDisk => lose_disk(cluster, index, no),
         Fault::Move => move_away(cluster, index),
         Fault::CopyDisk => copy_disk(cluster, index, no),
@@ -338,8 +338,14 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::EvenDelays => slowness::even_delays(cluster, index, no).await,
         Fault::LostMajority => outages::fail_fast(cluster).await,
         Fault::PlannedChanges => cluster_clients::planned_changes(cluster).await,
+        Fault::WrongClocks => clocks::wrong_for_a_while(cluster).await,
         Fault::Storm => storm(cluster, plan),
     }
+}
+
+fn depose_metadata_leader(cluster: &Cluster) {
+    record_fault(cluster, "the metadata group gets another leader");
+    cluster.metadata.depose(cluster.metadata.leader());
 }
 
 pub(super) fn crash_one(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
@@ -391,30 +397,6 @@ fn slow_down(cluster: &Cluster, no: NodeNo, pid: Pid) {
             current().resume(pid);
             sleep(ms(1 + below(5))).await;
         }
-    });
-}
-
-fn jump_clock(cluster: &Cluster, no: NodeNo, pid: Pid) {
-    cluster.network.counters.clock_jump.add(1);
-    // Half of the jumps are small; the others go so far ahead that the node must not follow them.
-    let to_ms = if chance(500) { below(800) as i64 - 400 } else { 2_000 + below(60_000) as i64 };
-    record_fault(cluster, format!("the wall clock of node {no} jumps to {to_ms} ms off"));
-    current().set_clock(pid, |clock, _| clock.wall_offset_ms = to_ms);
-}
-
-fn drift_clock(cluster: &Cluster, no: NodeNo, pid: Pid) {
-    cluster.network.counters.clock_drift.add(1);
-    let ppm = below(100_000) as i64 - 50_000;
-    record_fault(cluster, format!("the clocks of node {no} run {ppm} ppm fast for a while"));
-    current().set_clock(pid, |clock, now_ns| clock.set_rate(now_ns, ppm));
-    spawn_on(ENV, async move {
-        // After a while the rate is normal and the error corrected, so that the wall clock never gets too far
-        // off.
-        sleep(ms(3000)).await;
-        current().set_clock(pid, |clock, now_ns| {
-            clock.set_rate(now_ns, 0);
-            clock.wall_offset_ms -= 3 * ppm / 1000;
-        });
     });
 }
 

@@ -13,6 +13,7 @@ mod absences;
 mod bank;
 mod caches;
 mod client;
+mod clocks;
 mod cluster;
 mod cluster_clients;
 mod commands;

@@ -61,6 +61,8 @@ pub const COMMON: &[Row] = &[
     (Bug::DeadlineByOwnClock, &[Expiry, ClockSkew], &[]),
     (Bug::ExpiredIsVisible, &[Expiry], &[]),
     (Bug::FastClockIsFollowed, &[LowLoad], &[ClockJump]),
+    (Bug::ClockNeverStepsBack, &[LowLoad], &[WrongClocks]),
+    (Bug::StepRevivesKeys, &[LowLoad], &[WrongClocks]),
     (Bug::ReservedMemoryLeaks, &[MemoryLimit], &[]),
     (Bug::WorkingMemoryEvicts, &[LowLoad], &[FullCache]),
     (Bug::StaleItemsCount, &[LowLoad], &[FullCache]),

@@ -37,9 +37,10 @@ impl Shape {
             Some(nodes) => (nodes, 12),
             None => draw_size(factors),
         };
-        let is_quiet = [OUTAGES, DELAYS, &[Fault::Failover, Fault::FullCache, Fault::PlannedChanges]]
-            .iter()
-            .any(|it| factors.has_any(it));
+        let is_quiet =
+            [OUTAGES, DELAYS, &[Fault::Failover, Fault::FullCache, Fault::PlannedChanges, Fault::WrongClocks]]
+                .iter()
+                .any(|it| factors.has_any(it));
         let conditions = match below(3) {
             _ if is_quiet => NetworkConditions::FAIR,
             0 => NetworkConditions::FAIR,
@@ -121,6 +122,7 @@ impl Shape {
     /// By how much the clocks of two nodes may differ.
     pub fn skew_ms(&self) -> u64 {
         match (self.has(Feature::ClockSkew), self.factors.has_any(&[Fault::ClockJump])) {
+            _ if self.factors.has_any(&[Fault::WrongClocks]) => 2 * super::clocks::OFF_MS_MAX,
             (false, _) => 0,
             // Twice what each clock may be off, plus drift, plus how far a node follows a clock that jumps ahead.
             (true, false) => 2 * SKEW_MS + 300,
@@ -151,6 +153,9 @@ fn draw_size(factors: Factors) -> (usize, u16) {
         () if factors.has(Feature::OneReplica) => (3 + below(2), 4),
         // A single node writes its WAL without a Raft group.
         () if !is_sharded && factors.faults().eq([Fault::PowerCut]) && chance(300) => (1, 1 + below(3)),
+        () if factors.has_any(&[Fault::WrongClocks]) && !factors.has(Feature::Migrations) => {
+            (1 + below(5), 1 + below(3))
+        }
         // Partitions split with the nodes, and each costs CPU time.
         () if factors.has(Feature::Migrations) => (3 + below(2) + below(2) * below(3), 2 + below(2)),
         () if is_sharded => (3 + below(5), 2 + below(3)),

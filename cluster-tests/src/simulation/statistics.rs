@@ -119,6 +119,8 @@ counters! {
     replica_resynced: "replica resyncs",
     /// Wall clocks that jumped.
     clock_jump: "wall clocks that jumped",
+    /// Expiry times that were compared with the true time after wrong clocks were corrected.
+    time_returned: "expiry times checked after a correction of clocks",
     /// Clocks that began to run wrong.
     clock_drift: "clocks that drift",
     /// Leaderships handed over on demand.

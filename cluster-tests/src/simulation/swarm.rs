@@ -274,6 +274,11 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         features(&[Feature::Migrations, Feature::MemoryLimit, Feature::EarlyRepair]),
         "this scenario checks that only its own changes move slots, and that no command fails",
     ),
+    (
+        faults(&[Fault::WrongClocks]),
+        features(&[Feature::MemoryLimit, Feature::PreviousLevel]),
+        "this scenario checks when keys vanish, and that clocks step back, which needs the newest level",
+    ),
     (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),
     (
         faults(&[Fault::SlowNode, Fault::LostMajority]),

@@ -12,6 +12,7 @@ mod changes;
 mod chart_scripts;
 mod check;
 mod client_handoff;
+mod clocks;
 mod cluster_clients;
 mod compare;
 mod compat;

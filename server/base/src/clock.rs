@@ -18,41 +18,51 @@ pub const TICKS_PER_MS: u64 = 10_000;
 
 const NS_PER_TICK: u64 = 1_000_000 / TICKS_PER_MS;
 
-/// How far the wall clock may gain on boot time before the next comparison with the other nodes: clocks show
+/// How far the wall clock may move against boot time before the next comparison with the other nodes: clocks show
 /// milliseconds, and drift a little in between.
 const UNJUDGED_MS: u64 = 10;
 
 /// The result of the last comparison of the system's wall clock with those of the other nodes (`clock_skew`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SkewCorrection {
-    /// How far the clock is held back, because it is ahead of theirs.
-    pub held_back_ms: u64,
-    /// By how much it was ahead of boot time at that moment; `None` before the first comparison.
-    pub ahead_of_boot_ms: Option<u64>,
+    /// By how much the node's time is ahead of boot time; `None` before the first comparison.
+    pub offset_ms: Option<u64>,
+    /// Whether a majority of the clocks show that it is no later than that.
+    pub is_confirmed: bool,
 }
 
 impl SkewCorrection {
-    /// The corrected wall time for these readings of the system clock and boot time. It is held back if the system
-    /// clock is ahead of the other nodes'. A forward jump is not followed before the next comparison; until then the
-    /// time advances with boot time. A clock that is set right is no longer held back.
+    /// The node's time for these readings of the system clock and boot time. A step of the system clock is not followed
+    /// before the next comparison; until then the time advances with boot time.
     pub fn wall_ms(self, system_ms: UnixMs, boot_ns: u64) -> UnixMs {
-        ms_of(bounded(tick_of(system_ms), boot_ns, self.offset_ms_max()))
+        ms_of(bounded(tick_of(system_ms), boot_ns, self.to_bits()))
     }
 
-    /// How far the corrected wall time may be ahead of boot time; `u64::MAX` before the first comparison.
-    fn offset_ms_max(self) -> u64 {
-        self.ahead_of_boot_ms.map_or(u64::MAX, |ahead_ms| ahead_ms.saturating_sub(self.held_back_ms) + UNJUDGED_MS)
+    /// The node's time, if it is confirmed: only then may a partition's clock step back to it.
+    pub fn confirmed_ms(self, boot_ns: u64) -> Option<UnixMs> {
+        self.offset_ms.filter(|_| self.is_confirmed).map(|offset_ms| offset_ms + boot_ns / 1_000_000)
+    }
+
+    /// One word, so that no thread sees the confirmation of another offset.
+    fn to_bits(self) -> u64 {
+        self.offset_ms.map_or(NOT_COMPARED, |offset_ms| offset_ms << 1 | u64::from(self.is_confirmed))
     }
 }
 
 #[inline(always)]
-fn bounded(system: Tick, boot_ns: u64, offset_ms_max: u64) -> Tick {
-    system.min((boot_ns / NS_PER_TICK).saturating_add(tick_of(offset_ms_max)))
+fn bounded(system: Tick, boot_ns: u64, correction: u64) -> Tick {
+    if correction == NOT_COMPARED {
+        return system;
+    }
+    let expected = (boot_ns / NS_PER_TICK).wrapping_add((correction >> 1).wrapping_mul(TICKS_PER_MS));
+    let margin = UNJUDGED_MS * TICKS_PER_MS;
+    system.min(expected.wrapping_add(margin)).max(expected.wrapping_sub(margin))
 }
 
+const NOT_COMPARED: u64 = u64::MAX;
+
 /// The last [`SkewCorrection`] of this process's clock.
-static HELD_BACK_MS: AtomicU64 = AtomicU64::new(0);
-static OFFSET_MS_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
+static CORRECTION: AtomicU64 = AtomicU64::new(NOT_COMPARED);
 
 /// The wall clock, corrected for skew: see [`SkewCorrection::wall_ms`].
 pub fn unix_ms() -> UnixMs {
@@ -67,7 +77,7 @@ pub fn tick() -> Tick {
 /// [`tick`] for a caller that has just read the boot time.
 #[inline]
 pub fn tick_at(boot_ns: u64) -> Tick {
-    bounded(system_tick(), boot_ns, OFFSET_MS_MAX.load(Ordering::Relaxed))
+    bounded(system_tick(), boot_ns, CORRECTION.load(Ordering::Relaxed))
 }
 
 /// The system's wall clock, uncorrected.
@@ -81,15 +91,16 @@ fn system_tick() -> Tick {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, ticks)
 }
 
-/// By how much the wall clock is held back now.
-pub fn held_back_ms() -> u64 {
-    HELD_BACK_MS.load(Ordering::Relaxed)
+/// See [`SkewCorrection::confirmed_ms`].
+pub fn confirmed_ms() -> Option<UnixMs> {
+    let bits = CORRECTION.load(Ordering::Relaxed);
+    let offset_ms = (bits != NOT_COMPARED).then_some(bits >> 1);
+    SkewCorrection { offset_ms, is_confirmed: bits & 1 == 1 }.confirmed_ms(boot_ns())
 }
 
 /// Sets the skew correction of the wall clock.
 pub fn judge(judgement: SkewCorrection) {
-    HELD_BACK_MS.store(judgement.held_back_ms, Ordering::Relaxed);
-    OFFSET_MS_MAX.store(judgement.offset_ms_max(), Ordering::Relaxed);
+    CORRECTION.store(judgement.to_bits(), Ordering::Relaxed);
 }
 
 /// The tick of a wall-clock instant.
@@ -153,28 +164,24 @@ mod tests {
     const AHEAD_MS: u64 = 1_700_000_000_000;
     const THEN: UnixMs = AHEAD_MS + BOOT_NS / 1_000_000;
 
-    fn judged(held_back_ms: u64) -> SkewCorrection {
-        SkewCorrection { held_back_ms, ahead_of_boot_ms: Some(AHEAD_MS) }
-    }
+    const JUDGED: SkewCorrection = SkewCorrection { offset_ms: Some(AHEAD_MS), is_confirmed: false };
 
     #[test]
-    fn a_jump_ahead_is_not_followed_before_it_was_judged() {
-        assert_eq!(
-            SkewCorrection::default().wall_ms(THEN + 60_000, BOOT_NS),
-            THEN + 60_000,
-            "before the first comparison"
-        );
-        assert_eq!(judged(0).wall_ms(THEN, BOOT_NS), THEN);
-        assert_eq!(judged(0).wall_ms(THEN + 60_000, BOOT_NS), THEN + UNJUDGED_MS);
+    fn a_step_is_not_followed_before_it_was_judged() {
+        let first = SkewCorrection::default();
+        assert_eq!(first.wall_ms(THEN + 60_000, BOOT_NS), THEN + 60_000, "before the first comparison");
+        assert_eq!(JUDGED.wall_ms(THEN + 3, BOOT_NS), THEN + 3);
+        assert_eq!(JUDGED.wall_ms(THEN + 60_000, BOOT_NS), THEN + UNJUDGED_MS);
+        assert_eq!(JUDGED.wall_ms(THEN - 60_000, BOOT_NS), THEN - UNJUDGED_MS);
         // It goes on by boot time meanwhile.
-        assert_eq!(judged(0).wall_ms(THEN + 60_040, BOOT_NS + 40_000_000), THEN + 40 + UNJUDGED_MS);
+        assert_eq!(JUDGED.wall_ms(THEN + 60_040, BOOT_NS + 40_000_000), THEN + 40 + UNJUDGED_MS);
     }
 
     #[test]
-    fn skew_is_corrected_and_a_step_back_is_followed_at_once() {
-        let held = SkewCorrection { held_back_ms: 60_000, ahead_of_boot_ms: Some(AHEAD_MS + 60_000) };
-        assert_eq!(held.wall_ms(THEN + 60_000, BOOT_NS), THEN + UNJUDGED_MS);
-        assert_eq!(held.wall_ms(THEN, BOOT_NS), THEN, "it is set right before the next comparison");
-        assert_eq!(judged(0).wall_ms(THEN - 5_000, BOOT_NS), THEN - 5_000);
+    fn the_confirmed_time_does_not_depend_on_the_system_clock() {
+        assert_eq!(JUDGED.confirmed_ms(BOOT_NS), None);
+        let confirmed = SkewCorrection { is_confirmed: true, ..JUDGED };
+        assert_eq!(confirmed.confirmed_ms(BOOT_NS + 40_000_000), Some(THEN + 40));
+        assert_eq!(confirmed.wall_ms(THEN, BOOT_NS), THEN);
     }
 }

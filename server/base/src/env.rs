@@ -17,8 +17,8 @@ pub struct Env {
     pub tick_at: fn(u64) -> Tick,
     /// The system's wall clock, uncorrected.
     pub system_ms: fn() -> UnixMs,
-    /// By how much the wall clock is held back.
-    pub held_back_ms: fn() -> u64,
+    /// The wall clock, if a majority of the nodes' clocks confirm that it is no later.
+    pub confirmed_ms: fn() -> Option<UnixMs>,
     /// Sets the skew correction of the wall clock.
     pub judge: fn(SkewCorrection),
     /// Boot time in nanoseconds, which leases and durations are measured in.
@@ -47,7 +47,7 @@ impl Default for Env {
             tick: clock::tick,
             tick_at: clock::tick_at,
             system_ms: clock::system_ms,
-            held_back_ms: clock::held_back_ms,
+            confirmed_ms: clock::confirmed_ms,
             judge: clock::judge,
             boot_ns: clock::boot_ns,
             thread_cpu_ns: crate::os::thread_cpu_ns,

@@ -164,6 +164,8 @@ impl FeatureLevel {
     pub const MIRROR_POSITIONS: Self = Self(6);
     /// A follower of another server has a lease at every node, and leaders release the TTLs that it has held.
     pub const FOLLOWER_LEASE: Self = Self(6);
+    /// A partition's clock steps back to the wall clock, and a key that has expired migrates as such.
+    pub const CLOCK_STEPS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

@@ -107,6 +107,10 @@ bugs! {
     ExpiredIsVisible: "due-is-shown",
     /// A wall clock that is far ahead is followed.
     FastClockIsFollowed: "fast-clock-is-followed",
+    /// A partition's clock stays ahead after the wall clocks are corrected.
+    ClockNeverStepsBack: "clock-never-steps-back",
+    /// A partition's clock steps back, although keys that have expired are not removed yet.
+    StepRevivesKeys: "step-revives-keys",
     /// Memory that was reserved for an entry is not given back.
     ReservedMemoryLeaks: "room-is-not-given-back",
     /// Keys are evicted for all working memory of any replica's node.

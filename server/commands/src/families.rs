@@ -93,6 +93,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT_CACHED,
     &transactional::PUBLISHED,
     &expire::RELEASE_TTLS,
+    &expire::STEP_BACK,
 ];
 
 #[cfg(test)]

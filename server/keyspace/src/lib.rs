@@ -224,6 +224,7 @@ pub type WatchToken = Arc<AtomicBool>;
 pub mod cache;
 pub mod change_log;
 pub mod changes;
+pub mod clock_step;
 pub mod collections;
 pub mod compression;
 pub mod containment;

@@ -28,7 +28,7 @@ pub fn env() -> Env {
         tick,
         tick_at: |_| tick(),
         system_ms: || current().clock(MachineClock::system_ms),
-        held_back_ms: || current().clock(|clock, _| clock.judgement.held_back_ms),
+        confirmed_ms: || current().clock(|clock, now_ns| clock.judgement.confirmed_ms(clock.boot_ns(now_ns))),
         judge: |judgement| current().judge_clock(judgement),
         boot_ns,
         thread_cpu_ns: || 0,

@@ -1,13 +1,15 @@
-//! Clock skew detection: decides whether this node's wall clock can be trusted.
+//! Clock skew detection: decides which time this node follows (decision 0068).
 //!
-//! Nodes read each other's clocks every second or two. With the round trip, a reading gives a lower bound on how far
-//! this node's clock is ahead of the peer's. A step of the local wall clock is detected against boot time, and shifts
-//! all bounds at once. If the clock is certainly more than a second ahead of the peers' median, it is held back to that
-//! median and the node gives up its leaderships until the clock is correct again. So an item expires at most one second
-//! early. A clock that is behind is harmless, since partition clocks never go backwards.
+//! Nodes read each other's clocks every second or two. With the round trip, a reading bounds how far this node's clock
+//! is ahead of the peer's. A step of the local wall clock is detected against boot time, and shifts all bounds at once.
 //!
-//! Between two checks the clock advances no further than boot time does (`clock::SkewCorrection`). Otherwise an entry
-//! that is proposed just after a jump would take the partition's clock along, which never goes back.
+//! - If the clock is certainly more than a second ahead of the peers' median, it is held back to that median, and the
+//!   node gives up its leaderships. So an item expires at most one second early.
+//! - If it is that far behind a majority of the members, it is advanced to their time.
+//! - If a majority of the system clocks have agreed with it for some seconds, it is followed, whatever it was before.
+//!
+//! Between two checks the time advances as boot time does (`clock::SkewCorrection`). Otherwise an entry that is
+//! proposed just after a jump would take the partition's clock along.
 
 use super::Member;
 use crate::rpc::service;
@@ -17,14 +19,21 @@ use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How far ahead of the peers' median the clock may be.
-const AHEAD_MS_MAX: i64 = 1000;
+/// How far the clock may be from those of the peers.
+const SKEW_MS_MAX: i64 = 1000;
 /// How close to the median a skewed clock must come to be trusted again.
 const BACK_MS: i64 = 500;
+/// How long a majority of the system clocks must agree on a later time before the nodes follow it. Keys survive a
+/// shorter jump.
+const AGREED_NS: u64 = 4_000_000_000;
+/// How long after the nodes' time has gone back it is confirmed. By then each node has read the others' clocks again,
+/// so that none takes over a partition and sets its clock ahead once more.
+const SETTLE_NS: u64 = 2_500_000_000;
 /// How long a peer's reading is valid.
 const FRESH_NS: u64 = 5_000_000_000;
 /// After this time without an answer a peer counts as unreachable, even if it is connected.
@@ -40,7 +49,7 @@ const LARGE_CLUSTER: usize = 12;
 /// How long a peer may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is known of the peers' clocks, and how far this node's own is held back because of them.
+/// What is known of the peers' clocks, and how this node's own is corrected because of them.
 #[derive(Debug, Default)]
 pub struct Skew {
     peers: BTreeMap<NodeNo, PeerClock>,
@@ -48,21 +57,40 @@ pub struct Skew {
     unanswered_ns: BTreeMap<NodeNo, u64>,
     /// Wall and boot time of the last check.
     last: Option<(UnixMs, u64)>,
-    held_back_ms: i64,
+    /// The number of other members.
+    others: usize,
+    /// What is added to the system clock.
+    shift_ms: i64,
+    /// Boot time since which a majority of the system clocks agree with this node's.
+    agreed_since_ns: Option<u64>,
+    /// Boot time at which this node or a peer last followed a later time than this node does now.
+    later_ns: Option<u64>,
     /// Whether this node's clock was compared with a peer's since it started.
     compared: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct PeerClock {
-    /// Lower bound of how far this node's clock is ahead of the peer's.
+    /// Lower bound of how far this node's system clock is ahead of the peer's time.
     ahead_ms: i64,
     received_ns: u64,
     round_trip_ns: u64,
-    /// Whether the peer holds its own clock back.
-    held_back: bool,
+    /// By how much the peer holds its own clock back.
+    held_back_ms: i64,
     /// See [`ClockReading::may_lead`].
     may_lead: bool,
+}
+
+impl PeerClock {
+    /// Lower bound of how far this node's system clock is behind the peer's time.
+    fn behind_ms(&self) -> i64 {
+        self.ahead_ms.saturating_add((self.round_trip_ns / 1_000_000) as i64).saturating_neg()
+    }
+
+    /// The same reading, of the peer's system clock.
+    fn uncorrected(&self) -> Self {
+        Self { ahead_ms: self.ahead_ms.saturating_sub(self.held_back_ms), ..*self }
+    }
 }
 
 /// A node's answer about its clock and the nodes that it does not reach.
@@ -70,7 +98,8 @@ struct PeerClock {
 pub struct ClockReading {
     /// The system's wall clock, without a jump that has not been judged yet.
     pub system_ms: UnixMs,
-    /// By how much the node holds this clock back.
+    /// By how much the node holds this clock back. That it advances the clock is not reported: nodes that are corrected
+    /// one by one would keep each other ahead.
     pub held_back_ms: u64,
     /// Whether the node may lead partitions: it has compared its clock with a peer's, and its disk accepts metadata
     /// writes. Before that comparison, its clock may be far ahead without its knowledge.
@@ -80,11 +109,6 @@ pub struct ClockReading {
 }
 
 impl ClockReading {
-    pub fn now(env: Env, may_lead: bool, unreachable_peers: BTreeSet<NodeNo>) -> Self {
-        let held_back_ms = (env.held_back_ms)();
-        Self { system_ms: env.unix_ms() + held_back_ms, held_back_ms, may_lead, unreachable_peers }
-    }
-
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(17 + 4 * self.unreachable_peers.len());
         out.put_u64_le(self.system_ms);
@@ -124,9 +148,9 @@ impl Skew {
         // the time of the last check: the next check adds any step since then to all peers.
         let theirs = reading.system_ms.saturating_sub(reading.held_back_ms);
         let ahead_ms = difference(asked.0, theirs).saturating_sub(self.step_until(asked.0, asked.1));
-        let (held_back, may_lead) = (reading.held_back_ms > 0, reading.may_lead);
+        let (held_back_ms, may_lead) = (difference(reading.held_back_ms, 0), reading.may_lead);
         let round_trip_ns = boot_ns.saturating_sub(asked.1);
-        self.peers.insert(node, PeerClock { ahead_ms, received_ns: boot_ns, round_trip_ns, held_back, may_lead });
+        self.peers.insert(node, PeerClock { ahead_ms, received_ns: boot_ns, round_trip_ns, held_back_ms, may_lead });
         self.unanswered_ns.remove(&node);
     }
 
@@ -148,51 +172,96 @@ impl Skew {
         self.last.map_or(0, gained)
     }
 
-    /// Checks the clock against the current system and boot time, and returns the correction to apply.
-    pub fn judge(&mut self, system_ms: UnixMs, boot_ns: u64) -> SkewCorrection {
-        let held_back_ms = self.evaluate(system_ms, boot_ns);
-        SkewCorrection { held_back_ms, ahead_of_boot_ms: Some(system_ms.saturating_sub(boot_ns / 1_000_000)) }
+    /// By how much the system clock is held back.
+    pub fn held_back_ms(&self) -> u64 {
+        self.shift_ms.min(0).unsigned_abs()
     }
 
-    /// By how many milliseconds the clock has to be held back.
-    fn evaluate(&mut self, system_ms: UnixMs, boot_ns: u64) -> u64 {
+    /// Checks the clock against the current system and boot time, and returns the correction to apply.
+    pub fn judge(&mut self, system_ms: UnixMs, boot_ns: u64) -> SkewCorrection {
         let step = self.step_until(system_ms, boot_ns);
         self.peers.values_mut().for_each(|peer| peer.ahead_ms = peer.ahead_ms.saturating_add(step));
         self.last = Some((system_ms, boot_ns));
-        let fresh = || self.peers.values().filter(|peer| boot_ns.saturating_sub(peer.received_ns) < FRESH_NS);
-        // A node that has just started does not know yet whether its own clock is ahead. It counts only if no other
-        // node answers.
-        let any_may_lead = fresh().any(|peer| peer.may_lead);
-        let mut ahead: Vec<i64> =
-            fresh().filter(|peer| peer.may_lead || !any_may_lead).map(|peer| peer.ahead_ms).collect();
-        self.compared |= !ahead.is_empty();
-        ahead.sort_unstable();
-        if let Some(median) = ahead.get(ahead.len().wrapping_sub(1) / 2).copied() {
-            let limit = if self.held_back_ms > 0 { BACK_MS } else { AHEAD_MS_MAX };
-            if median <= limit {
-                self.held_back_ms = 0;
-            } else if (median - self.held_back_ms).abs() > JITTER_MS {
-                self.held_back_ms = median;
-            }
-        } else if step < -JITTER_MS {
-            // If no peer answers, the last decision stays, less what the clock is set back by.
-            self.held_back_ms = (self.held_back_ms + step).max(0);
+        let is_fresh = |peer: &PeerClock| boot_ns.saturating_sub(peer.received_ns) < FRESH_NS;
+        let fresh: Vec<PeerClock> = self.peers.values().copied().filter(is_fresh).collect();
+        let (before_ms, is_first) = (self.shift_ms, !self.compared);
+        self.compared |= !fresh.is_empty();
+        self.shift_ms = if self.has_agreed(&fresh, boot_ns) { 0 } else { self.next_shift_ms(&fresh, step) };
+        if planted(Bug::FastClockIsFollowed) {
+            self.shift_ms = self.shift_ms.max(0);
         }
-        if planted(Bug::FastClockIsFollowed) { 0 } else { self.held_back_ms as u64 }
+        let has_gone_back = !is_first && step + self.shift_ms - before_ms < -SKEW_MS_MAX;
+        let is_confirmed = self.confirm(&fresh, has_gone_back, boot_ns);
+        let offset_ms = system_ms.saturating_add_signed(self.shift_ms).saturating_sub(boot_ns / 1_000_000);
+        SkewCorrection { offset_ms: Some(offset_ms), is_confirmed }
     }
 
-    /// Forgets peers that are no longer members.
-    fn keep(&mut self, members: &[NodeNo]) {
-        self.peers.retain(|no, _| members.contains(no));
-        self.unanswered_ns.retain(|no, _| members.contains(no));
-        if members.is_empty() {
-            self.held_back_ms = 0;
+    fn majority(&self) -> usize {
+        self.others.div_ceil(2) + 1
+    }
+
+    /// The skew beyond which the clock is corrected.
+    fn limit_ms(&self) -> i64 {
+        if self.shift_ms == 0 { SKEW_MS_MAX } else { BACK_MS }
+    }
+
+    /// Whether a majority of the system clocks have agreed with this node's for long enough. Without this, nodes whose
+    /// clocks are set forward one by one would hold each other back for ever.
+    fn has_agreed(&mut self, fresh: &[PeerClock], boot_ns: u64) -> bool {
+        let agrees = |peer: &PeerClock| peer.ahead_ms.max(peer.behind_ms()) <= self.limit_ms();
+        let agreeing = 1 + fresh.iter().map(PeerClock::uncorrected).filter(agrees).count();
+        self.agreed_since_ns = (agreeing >= self.majority()).then(|| self.agreed_since_ns.unwrap_or(boot_ns));
+        self.agreed_since_ns.is_some_and(|since_ns| boot_ns - since_ns >= AGREED_NS)
+    }
+
+    /// The correction that the peers' times call for. The system clock has moved by `step` since the last check.
+    fn next_shift_ms(&self, fresh: &[PeerClock], step: i64) -> i64 {
+        // A node that has just started does not know yet whether its own clock is ahead. It counts only if no other
+        // node answers, and never to advance this clock.
+        let any_may_lead = fresh.iter().any(|peer| peer.may_lead);
+        let mut ahead: Vec<i64> =
+            fresh.iter().filter(|peer| peer.may_lead || !any_may_lead).map(|peer| peer.ahead_ms).collect();
+        ahead.sort_unstable();
+        let mut behind: Vec<i64> = fresh.iter().filter(|peer| peer.may_lead).map(PeerClock::behind_ms).collect();
+        behind.sort_unstable_by_key(|behind_ms| Reverse(*behind_ms));
+        let wanted_ms = match (ahead.get(ahead.len().wrapping_sub(1) / 2), behind.get(self.majority() - 1)) {
+            (Some(median), _) if *median > self.limit_ms() => -median,
+            (_, Some(behind_ms)) if *behind_ms > self.limit_ms() => *behind_ms,
+            (Some(_), _) => return 0,
+            // If no peer answers, the last decision stays, less what the system clock has made up for.
+            (None, _) if step.abs() > JITTER_MS => {
+                return (self.shift_ms - step).clamp(self.shift_ms.min(0), self.shift_ms.max(0));
+            }
+            (None, _) => self.shift_ms,
+        };
+        if wanted_ms.abs_diff(self.shift_ms) > JITTER_MS as u64 { wanted_ms } else { self.shift_ms }
+    }
+
+    /// Whether a majority of the system clocks show no later time than this node follows, and no node that answers has
+    /// followed a later one for a while. Corrected clocks prove nothing: a single slow clock can hold the others back.
+    fn confirm(&mut self, fresh: &[PeerClock], has_gone_back: bool, boot_ns: u64) -> bool {
+        let is_later = |ahead_ms: i64| ahead_ms.saturating_add(self.shift_ms) < -SKEW_MS_MAX;
+        let system_clocks = fresh.iter().map(|peer| peer.uncorrected().ahead_ms).chain([0]);
+        let confirming = system_clocks.filter(|ahead_ms| !is_later(*ahead_ms)).count();
+        if has_gone_back && self.others > 0 || fresh.iter().any(|peer| is_later(peer.ahead_ms)) {
+            self.later_ns = Some(boot_ns);
+        }
+        confirming >= self.majority() && self.later_ns.is_none_or(|later_ns| boot_ns - later_ns >= SETTLE_NS)
+    }
+
+    /// Sets the other members, and forgets all further peers.
+    fn keep(&mut self, others: &[NodeNo]) {
+        self.peers.retain(|no, _| others.contains(no));
+        self.unanswered_ns.retain(|no, _| others.contains(no));
+        self.others = others.len();
+        if others.is_empty() {
+            self.shift_ms = 0;
         }
     }
 
     /// Whether a peer holds its clock back, or has said that it may not lead.
     pub fn must_not_lead(&self, node: NodeNo) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.held_back || !peer.may_lead)
+        self.peers.get(&node).is_some_and(|peer| peer.held_back_ms > 0 || !peer.may_lead)
     }
 }
 
@@ -210,15 +279,16 @@ impl<RT: AsyncRuntime> Member<RT> {
     pub(crate) fn reading(&self) -> ClockReading {
         // One lock at a time: `unreachable_peers` takes the lock of `skew`, too.
         let has_disk = self.replicas.wal().is_none_or(|log| !log.is_full());
-        let may_lead = self.skew.lock().has_compared() && self.metadata.obstacle().is_none() && has_disk;
-        ClockReading::now(self.env, may_lead, self.unreachable_peers())
+        let (is_sound, unreachable_peers) = (self.metadata.obstacle().is_none() && has_disk, self.unreachable_peers());
+        let skew = self.skew.lock();
+        let system_ms = self.env.unix_ms().saturating_add_signed(-skew.shift_ms);
+        let may_lead = is_sound && skew.has_compared();
+        ClockReading { system_ms, held_back_ms: skew.held_back_ms(), may_lead, unreachable_peers }
     }
 
     /// Compares this node's clock with the peers' readings, and applies the correction.
-    fn judge_clock(&self, skew: &mut Skew) -> SkewCorrection {
-        let judgement = skew.judge((self.env.system_ms)(), (self.env.boot_ns)());
-        (self.env.judge)(judgement);
-        judgement
+    fn judge_clock(&self, skew: &mut Skew) {
+        (self.env.judge)(skew.judge((self.env.system_ms)(), (self.env.boot_ns)()));
     }
 
     async fn ask_for_clock(self: Arc<Self>, peer: NodeNo) {
@@ -245,21 +315,23 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     let (me, env) = (member.me.node, member.env);
     let (mut turn_ns, mut is_odd_turn) = (0, false);
     // The correction as the log last reported it. An answer may have changed it between two checks.
-    let mut last_held_back = 0;
+    let mut last_shift_ms = 0i64;
     loop {
         let others: Vec<NodeNo> = member.metadata.state().nodes.keys().copied().filter(|no| *no != me).collect();
-        let held_back = {
+        let shift_ms = {
             let mut skew = member.skew.lock();
             skew.keep(&others);
-            member.judge_clock(&mut skew).held_back_ms
+            member.judge_clock(&mut skew);
+            skew.shift_ms
         };
-        match (std::mem::replace(&mut last_held_back, held_back), held_back) {
-            (0, 1..) => tracing::warn!(
-                ahead_ms = held_back,
+        match shift_ms {
+            _ if std::mem::replace(&mut last_shift_ms, shift_ms).signum() == shift_ms.signum() => {}
+            ..0 => tracing::warn!(
+                ahead_ms = -shift_ms,
                 "the wall clock is ahead of the other nodes': it is not followed, and leaderships are given up"
             ),
-            (1.., 0) => tracing::info!("the wall clock is back: it is followed again"),
-            _ => {}
+            0 => tracing::info!("the wall clock is back: it is followed again"),
+            behind_ms => tracing::warn!(behind_ms, "the wall clock is behind the other nodes': it is not followed"),
         }
         let now_ns = (env.boot_ns)();
         let in_turn = now_ns >= turn_ns;
@@ -275,7 +347,7 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
         }
         if in_turn {
             let cut_off = member.update_cut_off();
-            if held_back > 0 {
+            if shift_ms < 0 {
                 member.replicas.hand_over().await;
             } else if member.metadata.obstacle().is_some() {
                 // With a full disk the node does not learn of new replicas, and could not make them voters. If all
@@ -291,128 +363,5 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOON: UnixMs = 1_800_000_000_000;
-    const SECOND_NS: u64 = 1_000_000_000;
-
-    fn reading(system_ms: UnixMs) -> ClockReading {
-        ClockReading { system_ms, may_lead: true, ..ClockReading::default() }
-    }
-
-    #[test]
-    fn one_clock_ahead_of_the_median_is_held_back_until_it_is_back() {
-        let mut skew = Skew::default();
-        assert_eq!(skew.evaluate(NOON + 9_000, 0), 0, "no peer has answered");
-        skew.record(NodeNo(2), (NOON + 9_000, 0), &reading(NOON), 0);
-        skew.record(NodeNo(3), (NOON + 9_000, 0), &reading(NOON + 20), 0);
-        let held = skew.evaluate(NOON + 9_000, 0);
-        assert!((8_900..=9_000).contains(&held), "{held}");
-        // The clock is set right.
-        assert_eq!(skew.evaluate(NOON + 50, 50_000_000), 0);
-    }
-
-    #[test]
-    fn a_clock_step_is_detected_before_the_next_probe() {
-        let mut skew = Skew::default();
-        skew.record(NodeNo(2), (NOON, 0), &reading(NOON), 0);
-        assert_eq!(skew.evaluate(NOON, 0), 0);
-        assert_eq!(skew.evaluate(NOON + 1_050, SECOND_NS), 0, "time passes");
-        let held = skew.evaluate(NOON + 61_100, SECOND_NS + 50_000_000);
-        assert!((59_900..=60_100).contains(&held), "{held}");
-        assert_eq!(skew.evaluate(NOON + 1_150, SECOND_NS + 100_000_000), 0);
-    }
-
-    #[test]
-    fn a_step_just_before_a_question_is_counted_once() {
-        let mut skew = Skew::default();
-        assert_eq!(skew.evaluate(NOON, 0), 0);
-        skew.record(NodeNo(2), (NOON + 60_010, 10_000_000), &reading(NOON + 11), 12_000_000);
-        let held = skew.evaluate(NOON + 60_050, 50_000_000);
-        assert!((59_990..=60_010).contains(&held), "{held}");
-        // Asked before a step, answered after it.
-        let mut skew = Skew::default();
-        assert_eq!(skew.evaluate(NOON, 0), 0);
-        let asked = (NOON + 10, 10_000_000);
-        assert_eq!(skew.evaluate(NOON + 60_050, 50_000_000), 0, "no peer has answered");
-        skew.record(NodeNo(2), asked, &reading(NOON + 11), 60_000_000);
-        let held = skew.evaluate(NOON + 60_100, 100_000_000);
-        assert!((59_990..=60_010).contains(&held), "{held}");
-    }
-
-    #[test]
-    fn a_new_peer_is_no_clock_reference() {
-        let mut skew = Skew::default();
-        let unsure = ClockReading { may_lead: false, ..reading(NOON + 38_000) };
-        skew.record(NodeNo(2), (NOON, 0), &unsure, 0);
-        assert!(!skew.has_compared());
-        assert_eq!(skew.evaluate(NOON, 0), 0);
-        assert!(skew.has_compared(), "with the only one there is");
-        skew.record(NodeNo(3), (NOON, 0), &reading(NOON), 0);
-        let held = skew.evaluate(NOON + 57_050, 50_000_000);
-        assert!((56_900..=57_100).contains(&held), "{held}");
-    }
-
-    #[test]
-    fn skew_correction_has_hysteresis() {
-        let mut skew = Skew::default();
-        skew.record(NodeNo(2), (NOON + 1_000, 0), &reading(NOON), 0);
-        assert_eq!(skew.evaluate(NOON + 1_000, 0), 0);
-        assert_eq!(skew.evaluate(NOON + 1_002, 1_000_000), 1_001);
-        assert_eq!(skew.evaluate(NOON + 603, 2_000_000), 601);
-        assert_eq!(skew.evaluate(NOON + 503, 3_000_000), 0);
-    }
-
-    #[test]
-    fn a_slow_answer_proves_nothing_and_a_minority_neither() {
-        let mut skew = Skew::default();
-        // Asked at noon, answered and read much later.
-        skew.record(NodeNo(2), (NOON, 0), &reading(NOON + 3_000), 6 * SECOND_NS);
-        assert_eq!(skew.evaluate(NOON + 6_000, 6 * SECOND_NS), 0);
-        let mut skew = Skew::default();
-        skew.record(NodeNo(2), (NOON, 0), &reading(NOON - 60_000), 0);
-        skew.record(NodeNo(3), (NOON, 0), &reading(NOON), 0);
-        assert_eq!(skew.evaluate(NOON, 0), 0);
-    }
-
-    #[test]
-    fn a_peer_is_silent_until_it_answers() {
-        let mut skew = Skew::default();
-        assert!(!skew.is_silent(NodeNo(2), 60 * SECOND_NS), "not asked yet");
-        skew.asked(NodeNo(2), SECOND_NS);
-        skew.asked(NodeNo(2), 5 * SECOND_NS);
-        assert!(!skew.is_silent(NodeNo(2), 6 * SECOND_NS));
-        assert!(skew.is_silent(NodeNo(2), 7 * SECOND_NS));
-        skew.record(NodeNo(2), (NOON, 7 * SECOND_NS), &reading(NOON), 7 * SECOND_NS);
-        assert!(!skew.is_silent(NodeNo(2), 9 * SECOND_NS));
-    }
-
-    #[test]
-    fn stale_readings_are_ignored() {
-        let mut skew = Skew::default();
-        skew.record(NodeNo(2), (NOON + 2_000, 0), &reading(NOON), 0);
-        assert_eq!(skew.evaluate(NOON + 2_000, 0), 2_000);
-        assert_eq!(skew.evaluate(NOON + 8_000, 6 * SECOND_NS), 2_000, "no answer: not known to be back");
-        assert_eq!(skew.evaluate(NOON + 6_500, 6 * SECOND_NS), 500, "it is set back");
-        skew.keep(&[]);
-        assert_eq!(skew.evaluate(NOON + 6_500, 6 * SECOND_NS), 0, "alone");
-    }
-
-    #[test]
-    fn readings_round_trip_and_identify_skewed_peers() {
-        let held = ClockReading {
-            system_ms: NOON,
-            held_back_ms: 7,
-            may_lead: true,
-            unreachable_peers: BTreeSet::from([NodeNo(3), NodeNo(900)]),
-        };
-        assert_eq!(ClockReading::decode(held.encode()), Some(held.clone()));
-        assert_eq!(ClockReading::decode(Bytes::from_static(b"short")), None);
-        let mut skew = Skew::default();
-        skew.record(NodeNo(2), (NOON, 0), &held, 0);
-        assert!(skew.must_not_lead(NodeNo(2)) && !skew.must_not_lead(NodeNo(3)));
-        skew.record(NodeNo(3), (NOON, 0), &ClockReading { may_lead: false, ..reading(NOON) }, 0);
-        assert!(skew.must_not_lead(NodeNo(3)));
-    }
-}
+#[path = "clock_skew_tests.rs"]
+mod tests;

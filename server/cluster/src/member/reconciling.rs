@@ -44,7 +44,7 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
     }
 
     fn must_not_lead(&self, no: NodeNo) -> bool {
-        if no == self.me.node { (self.env.held_back_ms)() > 0 } else { self.skew.lock().must_not_lead(no) }
+        if no == self.me.node { self.skew.lock().held_back_ms() > 0 } else { self.skew.lock().must_not_lead(no) }
     }
 
     fn is_avoided(&self, no: NodeNo) -> bool {

@@ -14,7 +14,7 @@ use crate::rpc::own_address::{check_newcomer, is_on_one_machine};
 use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder_base::env::Env;
+use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
@@ -70,7 +70,7 @@ impl PeerService for PeerDispatcher {
             },
             (service::MESSAGES, Some(node)) if !guest => node.member.messages.answer(from.no, body),
             (service::CLOCK, None) if !guest => {
-                Box::pin(async { ClockReading::now(Env::default(), false, BTreeSet::new()).encode() })
+                Box::pin(async { ClockReading { system_ms: clock::system_ms(), ..ClockReading::default() }.encode() })
             }
             (service::CONTROL, node) => {
                 let asked = ControlHandler {

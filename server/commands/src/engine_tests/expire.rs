@@ -2,6 +2,7 @@
 
 use crate::testing::Bench;
 use larder_engine::internal::expire::*;
+use larder_engine::internal::migration::{EXPORT, IMPORT};
 use larder_keyspace::Keyspace;
 
 #[test]
@@ -33,4 +34,18 @@ fn fields_go_in_slices_and_whole_hashes_at_once() {
     assert_eq!(bench.keyspace.next_deadline(), None);
     bench.expect(&[("HGETALL h", "*2|$5|stays|$1|v|")]);
     bench.keyspace.check_invariants();
+}
+
+#[test]
+fn what_has_expired_does_not_return_in_a_partition_with_an_earlier_clock() {
+    let (mut source, mut target) = (Bench::new(), Bench::new());
+    source.expect(&[("SET due v EX 10", "+OK|"), ("SET later v EX 1000", "+OK|"), ("HSET hash a 1 b 2", ":2|")]);
+    source.expect(&[("HEXPIRE hash 10 FIELDS 1 a", "*1|:1|")]);
+    source.now += 60_000;
+    for key in [&b"due"[..], b"later", b"hash"] {
+        let reply = source.raw(&EXPORT, &[b"EXPORT", key]);
+        let start = reply.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+        target.raw(&IMPORT, &[b"IMPORT", key, &reply[start..reply.len() - 2]]);
+    }
+    target.expect(&[("EXISTS due", ":0|"), ("TTL later", ":1000|"), ("HKEYS hash", "*1|$1|b|")]);
 }

@@ -35,8 +35,8 @@ const NOT_ABOVE: CommandError =
     CommandError::text("ERR The ID specified in XADD is equal or smaller than the target stream top item");
 const TOO_LARGE: CommandError = CommandError::text("ERR Elements are too large to be stored");
 
-/// Chooses the id of an entry that is added after `last`. `now_ms` is the command's clock, which never goes backwards,
-/// but ids would ascend even if it did.
+/// Chooses the id of an entry that is added after `last`. Ids ascend even if the command's clock, `now_ms`, has
+/// stepped back.
 fn id_after(last: StreamId, wanted: NewId, now_ms: u64) -> Result<StreamId, CommandError> {
     let id = match wanted {
         NewId::Given(id) => id,

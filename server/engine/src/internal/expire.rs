@@ -1,10 +1,12 @@
 //! REAP removes items and hash fields whose deadline has passed. RELEASETTLS first ends their [hold](held).
+//! CLOCKBACK removes all of them, so that the partition's clock can step back.
 
+use crate::exec::cost::{Cost, Estimator, Work};
 use crate::exec::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
-use larder_keyspace::{ExpiryOutcome, Keyspace, held};
+use larder_keyspace::{ExpiryOutcome, Keyspace, clock_step, held};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// REAP key [key ...]
@@ -36,6 +38,37 @@ pub static RELEASE_TTLS: CommandSpec = CommandSpec {
 
 /// What REAP or RELEASETTLS does to one key.
 pub type Removal = fn(&mut Keyspace, &[u8], UnixMs) -> ExpiryOutcome;
+
+/// CLOCKBACK time. Unless it fails, the caller sets the partition's clock to [that time](step_target).
+pub static STEP_BACK: CommandSpec = CommandSpec {
+    name: "clockback",
+    id: 0xFF37,
+    level: FeatureLevel::CLOCK_STEPS,
+    arity: Arity::Exactly(2),
+    keys: KeySpec::None,
+    complexity: "O(N), N keys",
+    summary: "Remove all that has expired, and set the partition's clock back.",
+    // It may have to finish the sweep of an invalidation.
+    work: Work::Own(Estimator(|_, _, _| Cost::MAX)),
+    handler: Handler::Write(step_back),
+    ..REMOVE_EXPIRED
+};
+
+/// The time to which a CLOCKBACK sets the clock.
+pub fn step_target(args: Args<'_>) -> Option<UnixMs> {
+    Some(UnixMs::from_le_bytes(args.get(1)?.try_into().ok()?))
+}
+
+/// Replies as REAP does.
+fn step_back(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let earlier = step_target(args).filter(|earlier| *earlier < context.now);
+    let removed = earlier.and_then(|earlier| clock_step::step_back(&mut context.keyspace, context.now, earlier));
+    let removed = removed.ok_or(CommandError::text("ERR the clock cannot step back now"))?;
+    reply.array_header(2);
+    reply.integer(removed.items as i64);
+    reply.integer(removed.fields as i64);
+    Ok(())
+}
 
 /// Removes only items that have expired by the entry's clock, since another entry may have stored the key again after
 /// the leader's check. Replies with the number of items removed, and the number of fields removed from other items.

@@ -14,14 +14,14 @@ use crate::exec::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use bytes::BytesMut;
 use larder_base::byte_reader::ByteReader;
-use larder_base::clock;
+use larder_base::clock::{self, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_base::layout::{Pattern, find_rule};
 use larder_base::planted::{Bug, planted};
 use larder_base::varint::{put_bytes, put_number};
 use larder_keyspace::key_map::{END, Ownership};
-use larder_keyspace::{Extent, Keyspace, Scope};
+use larder_keyspace::{Extent, Keyspace, Scope, clock_step};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, hash_tag};
 
 /// How many items LISTRANGE visits, in all databases together, and RULESIZES in each.
@@ -239,10 +239,15 @@ fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     Ok(())
 }
 
-/// The argument for IMPORT.
-fn encode_item(keyspace: &Keyspace, key: &[u8]) -> Option<Vec<u8>> {
+/// Marks the time at which an item was due, in place of its last access.
+const IS_DUE: u64 = 1 << 63;
+
+/// The argument for IMPORT. If the item or a field has expired at `now`, that time takes the place of the last access:
+/// the clock of its new partition may be earlier.
+fn encode_item(keyspace: &Keyspace, key: &[u8], now: Option<UnixMs>) -> Option<Vec<u8>> {
     let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key))?;
-    encoded.extend_from_slice(&item.last_access.to_le_bytes());
+    let due_at = now.filter(|now| keyspace.first_deadline_of(key).is_some_and(|deadline| deadline <= *now));
+    encoded.extend_from_slice(&due_at.map_or(item.last_access, |now| IS_DUE | now).to_le_bytes());
     encoded.push(keyspace.frequency(key, item.last_access).unwrap_or(0));
     Some(encoded)
 }
@@ -251,8 +256,9 @@ fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     if args.len() > 2 {
         reply.array_header(args.len() - 1);
     }
+    let now = (context.level >= FeatureLevel::CLOCK_STEPS).then_some(context.now);
     for key in args.from(1).iter() {
-        reply.bulk(&encode_item(&context.keyspace, key).ok_or(CommandError::text(UNLOCKED))?);
+        reply.bulk(&encode_item(&context.keyspace, key, now).ok_or(CommandError::text(UNLOCKED))?);
     }
     Ok(())
 }
@@ -263,7 +269,7 @@ pub fn encode_restore(items: &mut Keyspace, last_change: u64) -> BytesMut {
     each_database(items, |items, _| {
         let options = CommandOptions { database: items.database(), scope: Scope::OwnOnly, ..CommandOptions::default() };
         each_key(items, |items, key| {
-            if let Some(item) = encode_item(items, key) {
+            if let Some(item) = encode_item(items, key, None) {
                 encode_words(&mut batch, &RESTORE_MOVED, options, [key, &item, &last_change.to_le_bytes()]);
             }
         });
@@ -294,7 +300,13 @@ fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         let touch = context.touch.or(Some(clock::tick_of(context.now)));
         context.keyspace.import(key, exported, touch).ok_or(MALFORMED)?;
         context.keyspace.set_frequency(key, frequency);
-        context.keyspace.set_last_access(key, u64::from_le_bytes(last_access));
+        match u64::from_le_bytes(last_access) {
+            tick if tick & IS_DUE == 0 => context.keyspace.set_last_access(key, tick),
+            due if due & !IS_DUE > context.now => {
+                clock_step::remove_due(&mut context.keyspace, key, due & !IS_DUE, &mut Default::default());
+            }
+            _ => {}
+        }
         context.keyspace.invalidate_arrival(key, context.now);
     }
     done(context, args.len() as u64 / 2, reply)

@@ -235,6 +235,19 @@ impl Feeds {
         Self(all)
     }
 
+    /// The feeds after time has gone back from `now`. One whose position lies in the future keeps its lag.
+    pub(super) fn stepped_back(&self, now: UnixMs, earlier: UnixMs) -> Self {
+        let moved = |feed: &Arc<Feed>| match feed.progress {
+            Progress { position, lag_max_ms } if position > earlier => {
+                let position = earlier.saturating_sub(now.saturating_sub(position));
+                Arc::new(Feed { progress: Progress { position, lag_max_ms }, ..Feed::clone(feed) })
+            }
+            _ => Arc::clone(feed),
+        };
+        let of_database = |own: &DatabaseFeeds| DatabaseFeeds::new(own.feeds.iter().map(moved).collect());
+        Self(self.0.iter().filter_map(|(database, own)| Some((*database, of_database(own)?))).collect())
+    }
+
     pub(super) fn count(&self, database: DatabaseNo) -> usize {
         self.of(database).map_or(0, |own| own.feeds.len())
     }

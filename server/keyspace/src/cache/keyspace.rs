@@ -12,6 +12,7 @@ use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::varint::put_number;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// What CACHE.GET finds at a key.
@@ -359,6 +360,22 @@ impl Keyspace {
         region.feeds = feeds;
         region.attach_feeds();
         Some(())
+    }
+}
+
+/// The part of [`clock_step::step_back`](crate::clock_step::step_back) for leases and feeds. Tagged items under a feed
+/// are dropped: each records when it was computed, and would count as confirmed until that time comes again.
+pub(crate) fn step_back(keyspace: &mut Keyspace, now: UnixMs, earlier: UnixMs) {
+    let fed: BTreeSet<DatabaseNo> = keyspace.feeds().map(|(database, _)| database).collect();
+    for database in fed {
+        keyspace.select(database);
+        keyspace.invalidate(&Invalidation::new(Target::Tagged, false), None, now);
+    }
+    for region in keyspace.all_mut() {
+        region.each_database(Region::void_leases);
+        region.leases.step_back(now, earlier);
+        region.feeds = region.feeds.stepped_back(now, earlier);
+        region.attach_feeds();
     }
 }
 

@@ -276,6 +276,14 @@ impl Leases {
         (now < open.until).then_some(invalidated)
     }
 
+    /// Voids all tokens, since time goes back from `now`. An open invalidation keeps the time that it has left.
+    pub(super) fn step_back(&mut self, now: UnixMs, earlier: UnixMs) {
+        self.void_where(|_, _| true);
+        self.open.retain(|_, open| now < open.until);
+        self.open.values_mut().for_each(|open| open.until = open.until - now + earlier);
+        self.shared.expire(UnixMs::MAX);
+    }
+
     /// Up to `limit` keys whose tokens have lapsed at `now`.
     pub(super) fn lapsed(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let ended = now.saturating_sub(GRACE_MS);

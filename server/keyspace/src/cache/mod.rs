@@ -27,6 +27,7 @@ pub(crate) use annotation::Metadata;
 pub use annotation::{Annotation, AnnotationBuf, ClientData, STALE_MS_MAX, TAGS_MAX, Tag};
 pub(crate) use feeds::{DatabaseFeeds, Feeds};
 pub use feeds::{FEED_TABLES_MAX, FEEDS_MAX, Feed, Heartbeat, Progress, TableState};
+pub(crate) use keyspace::step_back;
 pub use keyspace::{Freshness, Sweep};
 pub(crate) use leases::Leases;
 pub use leases::{LeasesFull, OPEN_MS_MAX, Token};

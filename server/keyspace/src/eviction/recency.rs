@@ -58,6 +58,10 @@ impl AccessRecords {
         self.tracking
     }
 
+    pub(crate) fn newest(&self) -> Tick {
+        self.newest
+    }
+
     /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer,
     /// only the remainder of its idle time is seen.
     #[inline(always)]
@@ -202,6 +206,24 @@ impl Recency {
             AccessTracking::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
             _ if by_deadline => self.order.rebuild(arena, ItemDeadlines::rank_of(*window)),
             _ => self.order.clear(arena),
+        }
+    }
+
+    /// Moves the accesses after `now` back by `shift`.
+    pub(crate) fn rewind(&mut self, Heap { arena, uses, .. }: &mut Heap, now: Tick, shift: Tick) {
+        if uses.newest <= now {
+            return;
+        }
+        let mut after = AccessRecords { tracking: uses.tracking, newest: now };
+        for page in arena.pages().collect::<Vec<_>>() {
+            arena.change_page(page, |chunk| {
+                let (tick, count) = (uses.last_access(chunk), uses.count(chunk));
+                after.write(chunk, if tick > now { tick.saturating_sub(shift) } else { tick }, count);
+            });
+        }
+        *uses = after;
+        if uses.tracking == AccessTracking::Order {
+            self.order.rebuild(arena, Self::rank_of(uses, self.volatile));
         }
     }
 

@@ -22,6 +22,7 @@ use larder_engine::exec::effects::{Effects, seed_of};
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchError, BatchReader};
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::exec::run::{Run, RunOutcome};
+use larder_engine::internal::expire::{STEP_BACK, step_target};
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_engine::internal::transaction::claims;
 use larder_engine::services::transactional;
@@ -535,6 +536,9 @@ impl Progress {
         }
         if let (Some(notes), Some((_, sub_batch))) = (self.notes.last_mut(), self.ends.last()) {
             notes.note(sub_batch.len(), spec, execution.outcome, execution.slow_us);
+        }
+        if spec.id == STEP_BACK.id && !execution.outcome.failed {
+            step_target(args).into_iter().for_each(|earlier| super::clock::step_back(state, earlier));
         }
         self.ran += execution.outcome;
         self.skips_rest = execution.outcome.rolled_back && !planted(Bug::ScriptIsOvertaken);

@@ -178,6 +178,7 @@ impl Partition {
             tracked_requests: Box::new(TrackedRequests::new(env.boot_ns)),
             waiters: Waiters::within(env),
             lock_queue: Default::default(),
+            pace: Default::default(),
             offload_in_progress: false,
             passes_to_offload: false,
             observers: Observers::default(),

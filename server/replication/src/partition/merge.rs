@@ -359,7 +359,8 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
     };
     let takers: Vec<bool> = others.iter().map(takes).collect();
     let keyspaces = others.iter_mut().zip(&takers).map(|(other, takes)| {
-        other.clock = other.clock.max(state.clock);
+        // Its own clock has stood still since the merge, and has missed any step back.
+        other.clock = if *takes { state.clock } else { other.clock };
         takes.then_some(&mut other.keyspace)
     });
     let (extent, others_epoch) = given;
@@ -422,6 +423,15 @@ mod tests {
             assert_eq!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)), !is_discarded);
             assert_eq!(table[1].lock().keyspace.extent() == Extent::Returned, !is_discarded);
         }
+    }
+
+    #[test]
+    fn a_split_passes_on_a_clock_that_has_stepped_back_since_the_merge() {
+        let table = merged();
+        table[0].lock().clock = 5_000;
+        table[1].lock().clock = 3_600_000;
+        assert!(table[0].merge_or_split_now(None, PartitionMapEpoch(2)));
+        assert_eq!(table[1].lock().clock, 5_000);
     }
 
     #[test]

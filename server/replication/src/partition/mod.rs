@@ -8,6 +8,7 @@ mod applier;
 mod apply;
 mod availability;
 pub mod check;
+pub(crate) mod clock;
 mod contention;
 pub(crate) mod cutoff;
 pub mod entry;

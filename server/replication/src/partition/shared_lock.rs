@@ -233,7 +233,7 @@ impl LockedState for SharedGuard<'_> {
         let (now, tick) = state.leader_time(now, tick);
         // Key statistics sample a command under the exclusive lock, and a solo partition's clock advances there.
         if self.earlier + self.commands >= state.sampling.unsampled(tick)
-            || now < state.clock && state.logs_alone()
+            || now < state.clock && state.role == Role::Solo
             || options.database != state.keyspace.database()
         {
             return abandoned();

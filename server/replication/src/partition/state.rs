@@ -44,8 +44,9 @@ pub struct PartitionState {
     /// The group's term as last observed; 0 without a group.
     pub term: u64,
     pub(crate) read_lease: super::follower_reads::ReadLease,
-    /// The clock of the last entry; never goes backwards.
+    /// The latest time of an entry since the clock has last [stepped back](super::clock).
     pub clock: UnixMs,
+    pub(super) pace: super::clock::Pace,
     /// The feature level at which commands execute: the cluster's, or that of the entry being applied.
     pub level: FeatureLevel,
     /// The last entry applied.
@@ -188,10 +189,17 @@ impl PartitionState {
     pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         let follows = matches!(self.role, Role::Follower(_));
         let (now, tick) = self.leader_time(now, tick);
-        let now = if now < self.clock { self.steady_clock() } else { now };
+        let now = if now < self.clock { self.time_while_ahead() } else { now };
         let mut context = self.context_at(now, tick, options, seed);
         context.keyspace.record_accesses(follows);
         context
+    }
+
+    /// The time of a command outside the log, while the wall clock is behind the partition's. In a group, only entries
+    /// advance it: the next leader would not know of anything else.
+    #[cold]
+    fn time_while_ahead(&self) -> UnixMs {
+        if self.role == Role::Solo { super::clock::paced_clock(self) } else { self.clock }
     }
 
     /// Converts this node's time to that of the leader's node.
@@ -253,7 +261,7 @@ impl PartitionState {
         self.solo_log = None;
         *self.membership = StoredMembership::default();
         (self.uncommitted, self.discarded_for, self.before_resync) = (None, None, None);
-        self.clock = 0;
+        (self.clock, self.pace) = (0, Default::default());
         self.replace_keyspace(Keyspace::new(self.keyspace.seed()))
     }
 

@@ -54,8 +54,6 @@ pub struct SoloLog {
     /// The time of the next entry. All of its commands use it, as they will on replay.
     now: UnixMs,
     tick: Tick,
-    /// The partition's clock and boot time, in milliseconds, when the wall clock was found behind.
-    set_back: Option<(UnixMs, u64)>,
 }
 
 /// The RNG seed of an entry. It is derived from logged fields, so it is not stored.
@@ -67,7 +65,7 @@ pub(crate) fn seed_of_entry(tick: Tick, index: u64) -> u64 {
 impl SoloLog {
     /// A log that continues after the entry `last`.
     pub fn new(writer: Box<dyn EntryWriter>, last: LogId) -> Box<Self> {
-        Box::new(Self { writer, effects: Effects::new(0), last, now: 0, tick: 0, set_back: None })
+        Box::new(Self { writer, effects: Effects::new(0), last, now: 0, tick: 0 })
     }
 
     pub fn generation(&self) -> u32 {
@@ -151,16 +149,6 @@ impl PartitionState {
         log.effects.note_prepared(&MERGE_OR_SPLIT, Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]));
         // As in a group: such an entry names the one before it.
         self.write_entry(self.applied);
-    }
-
-    /// The time of a command that comes while the wall clock is behind the partition's.
-    #[cold]
-    pub(crate) fn steady_clock(&mut self) -> UnixMs {
-        let boot_ms = (self.waiters.env.boot_ns)() / 1_000_000;
-        let Some(log) = &mut self.solo_log else { return self.clock };
-        // Advance by boot time. Otherwise an item with a one-second TTL would live until the wall clock has caught up.
-        let (clock, since_ms) = *log.set_back.get_or_insert((self.clock, boot_ms));
-        self.clock.max(clock + boot_ms.saturating_sub(since_ms))
     }
 }
 

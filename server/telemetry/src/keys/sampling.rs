@@ -60,7 +60,8 @@ impl CommandSampler {
         let weight = (self.drawn - self.left).max(1);
         self.seen += u64::from(weight);
         self.chosen += 1;
-        if tick > self.until {
+        // The second is also over if the clock has stepped back.
+        if tick > self.until || self.until - tick > 3 * SECOND {
             let seconds = 1 + tick.saturating_sub(self.until) / SECOND;
             let gap = self.seen / seconds / u64::from(a_second.max(1));
             self.gap = gap.clamp(1, u64::from(GAP_MAX)) as u32;

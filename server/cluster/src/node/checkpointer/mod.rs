@@ -370,7 +370,8 @@ impl Checkpointer {
             };
             self.update_write_stop();
             let (points, stats, now) = (self.save_points(), self.stats(), clock::unix_ms());
-            let seconds = |since_ms: UnixMs| now.saturating_sub(since_ms) / 1000;
+            // If the wall clock has stepped back, no save point waits for it to catch up.
+            let seconds = |since_ms: UnixMs| now.abs_diff(since_ms) / 1000;
             let may_try = !stats.has_failed || seconds(self.state.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
             let is_flushed = !points.is_empty() && self.lacks_flush();
             // While writes are stopped, no further change brings a save point closer.
@@ -454,7 +455,7 @@ impl Checkpointer {
         let saved_bytes = std::fs::metadata(self.path()).map_or(0, |file| file.len());
         let is_long = percent > 0 && log.bytes() > least.max(saved_bytes.saturating_mul(percent) / 100);
         // While snapshots keep arriving from other nodes, pause so that checkpoints do not run back to back.
-        let rested_ms = clock::unix_ms().saturating_sub(stats.last_ms);
+        let rested_ms = clock::unix_ms().abs_diff(stats.last_ms);
         is_long || log.has_gaps() && (is_awaited || rested_ms >= stats.last_seconds.unwrap_or(0) * 4000)
     }
 

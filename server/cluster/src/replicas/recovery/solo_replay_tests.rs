@@ -208,7 +208,7 @@ fn each_read_gets_a_new_seed() {
     assert_ne!(seed(1), seed(2), "reads of a transaction have the same time");
 }
 
-/// Time keeps advancing when the wall clock is set back.
+/// Time keeps advancing when the wall clock is set back, and nothing confirms it.
 #[test]
 fn expiry_continues_when_the_wall_clock_is_set_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -219,11 +219,13 @@ fn expiry_continues_when_the_wall_clock_is_set_back() {
     )
     .unwrap();
     let node = Node::new(&wal);
+    let wall_ms = ms_of(tick());
+    node.partitions[0].lock().clock = wall_ms + 3_600_000;
+    node.maintenance.run_pass();
     let mut state = node.partitions[0].lock();
-    state.clock = 10_000;
-    let mut now = || state.context(5_000, tick_of(5_000), encoded_batch::CommandOptions::default(), 1).now;
+    let mut now = || state.context(wall_ms, tick_of(wall_ms), encoded_batch::CommandOptions::default(), 1).now;
     let first = now();
-    assert!(first >= 10_000);
+    assert!(first >= wall_ms + 3_600_000);
     while now() < first + 2 {
         std::hint::spin_loop();
     }

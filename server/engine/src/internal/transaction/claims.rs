@@ -5,7 +5,7 @@ use crate::exec::encoded_batch::{BatchReader, Confinement};
 use crate::exec::evict::is_eviction;
 use crate::exec::settle::{self, SETTLE};
 use crate::internal::digest::CHECK_DIGEST;
-use crate::internal::expire::{RELEASE_TTLS, REMOVE_EXPIRED};
+use crate::internal::expire::{RELEASE_TTLS, REMOVE_EXPIRED, STEP_BACK};
 use crate::internal::merge::MERGE_OR_SPLIT;
 use crate::internal::migration::REPAIR_MAP;
 use crate::internal::request_id::REQUEST_ID;
@@ -40,7 +40,9 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
             LIST_CHANGES_ID if planted(Bug::ChangesPassLocks) => return false,
             SEARCH_STEP_ID if planted(Bug::SearchPassesLocks) => return false,
             // These skip locked keys.
-            id if is_eviction(spec) || id == REMOVE_EXPIRED.id || id == RELEASE_TTLS.id => return false,
+            id if is_eviction(spec) || [REMOVE_EXPIRED.id, RELEASE_TTLS.id, STEP_BACK.id].contains(&id) => {
+                return false;
+            }
             _ => return any_by_row(spec, args, visit),
         };
         if Intent::of(spec, args).is_some_and(|intent| intent.mode != LockMode::Keys) {

@@ -6,6 +6,7 @@
 pub(in crate::partition) mod compression;
 mod evicted_queues;
 mod eviction;
+mod expiry;
 mod forecast;
 pub(crate) mod rank;
 mod release;
@@ -16,7 +17,7 @@ mod tests;
 
 use super::lock_check::LockRecord;
 use super::memory::quota::DatabaseQuota;
-use super::{ANY_TERM, MemoryBudget, PartitionTable, Quota, Role, SubBatch, SubBatchOutcome};
+use super::{ANY_TERM, MemoryBudget, PartitionTable, Quota, SubBatch, SubBatchOutcome};
 use crate::persistence_hooks::solo_log::each_database;
 use bytes::BytesMut;
 use eviction::{EvictionProgress, Shortage};
@@ -27,12 +28,9 @@ use larder_base::planted::{Bug, planted};
 use larder_engine::client::pause::Pause;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::evict::is_eviction;
-use larder_engine::internal;
 use larder_engine::spec::CommandSpec;
 use larder_keyspace::compression::CompressionMode;
-use larder_keyspace::{
-    EvictionGroup, EvictionOrder, EvictionPolicy, ExpiryOutcome, LfuParameters, Policies, ProtectionRules,
-};
+use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, LfuParameters, Policies, ProtectionRules};
 use larder_telemetry::Stats;
 use parking_lot::{Mutex, RwLock};
 use rank::{InFlight, Rank};
@@ -488,50 +486,6 @@ impl Maintenance {
         }
         let is_pending = self.evict_for_all();
         more || is_pending || self.budget.is_waited_for((self.env.boot_ns)())
-    }
-
-    /// Removes a slice of the expired items of every partition. Returns true if more have expired.
-    fn remove_expired(&self) -> bool {
-        let now = self.env.unix_ms();
-        let mut more = false;
-        for (index, partition) in self.partitions.iter().enumerate() {
-            if self.is_busy(index) || partition.is_absent() {
-                continue;
-            }
-            let Some(mut state) = partition.enter() else { continue };
-            if !state.has_uncommitted() {
-                state.keyspace.date_changes(self.env.boot_ns);
-                larder_keyspace::key_history::drop_abandoned(&mut state.keyspace, self.env.boot_ns);
-            }
-            if !matches!(state.role, Role::Solo | Role::Leader) {
-                continue;
-            }
-            let expired = state.keyspace.expired_keys(now, SLICE_ITEMS);
-            if expired.is_empty() {
-                continue;
-            }
-            more |= expired.len() == SLICE_ITEMS;
-            if state.role == Role::Solo {
-                for (database, key) in &expired {
-                    state.keyspace.select(*database);
-                    let (counter, count) = match state.run_maintenance(&internal::expire::REMOVE_EXPIRED, |keyspace| {
-                        keyspace.remove_expired(key, now)
-                    }) {
-                        ExpiryOutcome::Nothing => continue,
-                        ExpiryOutcome::Item => (&self.stats.expired_keys, 1),
-                        ExpiryOutcome::Fields(count) => (&self.stats.expired_fields, count as u64),
-                    };
-                    counter.add(count);
-                }
-                state.note_maintenance(&internal::expire::REMOVE_EXPIRED, now, expired);
-                // A large hash may have more expired fields.
-                more |= !state.keyspace.expired_keys(now, 1).is_empty();
-            } else {
-                drop(state);
-                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, None, None);
-            }
-        }
-        more
     }
 }
 

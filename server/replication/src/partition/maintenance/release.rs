@@ -1,10 +1,11 @@
 //! Gives [held] TTLs their true times once their follower has finished, or has lost its lease.
 
-use super::{Maintenance, Role};
+use super::Maintenance;
+use crate::partition::Role;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::client::following::Following;
 use larder_engine::internal::expire::RELEASE_TTLS;
-use larder_keyspace::{ExpiryOutcome, held};
+use larder_keyspace::held;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ impl Maintenance {
 
 /// Releases a slice of each partition that this node leads. Returns true if held TTLs remain.
 pub(super) fn release_ttls(maintenance: &Maintenance) -> bool {
-    let (env, stats, mut more) = (maintenance.env, &maintenance.stats, false);
+    let (env, mut more) = (maintenance.env, false);
     let Some(release) = maintenance.release.get().filter(|it| it.following.may_hold_ttls()) else { return false };
     for (index, partition) in maintenance.partitions.iter().enumerate() {
         if maintenance.is_busy(index) || partition.is_absent() {
@@ -45,23 +46,9 @@ pub(super) fn release_ttls(maintenance: &Maintenance) -> bool {
         let now = env.unix_ms().max(state.clock);
         let mut keys = release.cursors.lock().entry(index).or_default().next(&mut state.keyspace, SLICE_ITEMS, now);
         keys.retain(|(_, key)| !state.keyspace.transactions().is_locked(key, None));
-        if keys.is_empty() {
-            continue;
+        if !keys.is_empty() {
+            maintenance.remove(index, state, &RELEASE_TTLS, held::release, keys, now);
         }
-        if state.role == Role::Leader {
-            drop(state);
-            maintenance.propose(index, &RELEASE_TTLS, keys, None, None);
-            continue;
-        }
-        for (_, key) in &keys {
-            let (counter, count) = match state.run_maintenance(&RELEASE_TTLS, |it| held::release(it, key, now)) {
-                ExpiryOutcome::Nothing => continue,
-                ExpiryOutcome::Item => (&stats.expired_keys, 1),
-                ExpiryOutcome::Fields(count) => (&stats.expired_fields, count as u64),
-            };
-            counter.add(count);
-        }
-        state.note_maintenance(&RELEASE_TTLS, now, keys);
     }
     more
 }

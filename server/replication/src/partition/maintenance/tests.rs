@@ -3,6 +3,7 @@
 use super::*;
 use crate::partition::Partition;
 use crate::partition::PartitionTable;
+use crate::partition::Role;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_keyspace::transactions::{Conditions, LockMode, TransactionId};
 use larder_keyspace::{Deadline, HashSeed};

@@ -55,8 +55,8 @@ pub(super) struct Proposal {
     builder: EntryBuilder,
     /// The entry's content. The proposer sets its time, and its encoded batches are added last.
     pub mutations: Mutations,
-    /// The partition's clock, before which the entry's time must not lie.
-    pub applied_clock: UnixMs,
+    /// The entry's time, if the wall clock is behind it.
+    pub time_min: UnixMs,
     /// Whether its commands run before it is appended, so that it carries their effects instead.
     pub is_speculative: bool,
     /// Whether its scripts run although memory is full.
@@ -229,7 +229,7 @@ impl Admission {
         self.admitted += 1;
         let (seed, begun_ns) = (self.seed ^ self.admitted, self.now_ns());
         self.inbox.window.begin();
-        let (applied_clock, mut limits, level, stores_events, scripts) = {
+        let (time_min, mut limits, level, stores_events, scripts) = {
             let mut state = self.partition.locked().await;
             if state.observers.events || builder.sub_batches.iter().any(|it| it.reply_bytes_max.is_some()) {
                 let senders = builder.sub_batches.iter().map(SubBatch::sender).collect();
@@ -237,7 +237,7 @@ impl Admission {
                 state.senders.push_front((seed, senders));
             }
             (
-                state.clock,
+                crate::partition::clock::entry_time_min(&state),
                 *state.keyspace.limits(),
                 state.level,
                 event_stream::stores_events(&state),
@@ -252,7 +252,7 @@ impl Admission {
         Proposal {
             builder,
             mutations: Mutations { tick: 0, seed, expects, limits, level, batches: Vec::new() },
-            applied_clock,
+            time_min,
             is_speculative,
             is_memory_full: reservation.is_overdrawn,
             scripts,

@@ -4,7 +4,6 @@ use crate::partition::entry::{Applied, LeaderId, Mutations};
 use crate::partition::memory::wait::Verdict;
 use crate::partition::speculation::SpeculationOutcome;
 use bytes::Bytes;
-use larder_base::clock::{Tick, UnixMs, tick_of};
 use larder_engine::exec::encoded_batch::BatchError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,13 +27,6 @@ pub(super) enum Pause {
     Poll,
     /// The same after a request for eviction: an entry waits for memory.
     EvictAndPoll,
-}
-
-/// The time of the next entry: the wall clock, but never before the `applied` entries. While the wall clock is behind,
-/// time advances by what has `elapsed` on the monotonic clock since the `last` entry (0 if there was none).
-#[inline]
-pub(super) fn next_tick(last: Tick, elapsed: Tick, applied: UnixMs, wall: Tick) -> Tick {
-    wall.max(tick_of(applied)).max(if last == 0 { 0 } else { last + elapsed })
 }
 
 /// What to do about the memory of an entry.
@@ -150,13 +142,6 @@ mod tests {
         let level = FeatureLevel::NEWEST;
         let mutations = Mutations { tick: 1, seed: 1, expects: None, limits: None, level, batches: Vec::new() };
         SpeculativeProposal::new(LeaderId { term: 1, node_id: 1 }, Arc::new(mutations))
-    }
-
-    #[test]
-    fn the_time_of_entries_never_goes_back() {
-        assert_eq!(next_tick(tick_of(5), 1, 5, tick_of(9)), tick_of(9), "the wall clock");
-        assert_eq!(next_tick(tick_of(9), 7, 5, tick_of(2)), tick_of(9) + 7, "it was set back");
-        assert_eq!(next_tick(0, tick_of(99), 5, tick_of(2)), tick_of(5), "the previous leader was ahead");
     }
 
     #[test]

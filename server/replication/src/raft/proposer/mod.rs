@@ -26,8 +26,8 @@ use crate::partition::{Partition, Refusal};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use crate::persistence_hooks::write_gate;
 use admission::{Admission, Proposal};
-use decisions::{Flow, FollowUp, Pause, SpeculativeProposal, next_tick};
-use larder_base::clock::{Tick, UnixMs, ticks_in};
+use decisions::{Flow, FollowUp, Pause, SpeculativeProposal};
+use larder_base::clock::tick_of;
 use larder_engine::exec::encoded_batch::BatchError;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant, Raft};
@@ -62,37 +62,18 @@ pub(super) struct Proposer<RT: AsyncRuntime> {
 /// What a proposer remembers from one entry to the next.
 struct State<I> {
     admission: Admission,
-    clock: EntryClock<I>,
     /// The last speculatively executed entry, until it is committed or another leader is elected.
     speculated: Option<SpeculativeProposal>,
     /// The last term in which `min-replicas-to-write` was checked, and when it first was.
     checked_term: Option<(u64, I)>,
 }
 
-/// The partition's clock as its leader advances it: the time of the last entry, and when that was made.
-struct EntryClock<I> {
-    last: Tick,
-    at: I,
-}
-
-impl<I: Instant> EntryClock<I> {
-    fn next(&mut self, applied: UnixMs, wall: Tick) -> Tick {
-        let now = I::now();
-        (self.last, self.at) = (next_tick(self.last, ticks_in(now - self.at), applied, wall), now);
-        self.last
-    }
-}
-
 /// Proposes until the inbox is closed. Each round fills the in-flight window as far as it can, and then pauses.
 pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
     let Proposer { partition, inbox, host, seed, .. } = &proposer;
     partition.set_proposer_thread();
-    let mut state = State {
-        admission: Admission::new(partition, inbox, host, *seed),
-        clock: EntryClock { last: 0, at: RT::Instant::now() },
-        speculated: None,
-        checked_term: None,
-    };
+    let mut state =
+        State { admission: Admission::new(partition, inbox, host, *seed), speculated: None, checked_term: None };
     let mut lingering_since = None;
     while !inbox.is_closed() {
         state.admission.begin_round();
@@ -174,7 +155,7 @@ impl<RT: AsyncRuntime> Proposer<RT> {
 
     /// Appends an admitted entry to the log, after its speculative execution if it needs one.
     async fn propose(&self, state: &mut State<RT::Instant>, mut proposal: Proposal, leader: LeaderId) {
-        proposal.mutations.tick = state.clock.next(proposal.applied_clock, (self.host.env.tick)());
+        proposal.mutations.tick = (self.host.env.tick)().max(tick_of(proposal.time_min));
         // Keeps the leadership here until the entry is in flight.
         let handover_guard;
         if proposal.is_speculative {
