@@ -28,7 +28,7 @@ fn a_dump_is_loaded_once_and_stays_unchanged() {
     let dump = directory.path().join("dump.rdb");
     let before = fs::read(&dump).unwrap();
     // None of these may hinder the load.
-    let flags = ["--rename-command", "RESTORE \"\"", "--user", "default on nopass ~* &* +@all -scan"];
+    let flags = ["--rename-command", "RESTORE", "", "--user", "default", "on", "nopass", "~*", "+@all", "-select"];
     let mut node = start_in(directory.path(), &flags);
     node.wait_ready(TIMEOUT);
     assert_eq!([node.say("DBSIZE"), node.say("GET a")], ["2", "1"]);
@@ -140,4 +140,15 @@ fn a_key_that_cannot_be_stored_is_named_in_the_log_unless_user_data_is_hidden() 
         let log = node.wait_for(View::Log, "cannot be loaded");
         assert!(log.contains(shown) && log.contains("private") == (hides == "no"), "{log}");
     }
+}
+
+#[test]
+fn the_load_survives_a_crash_of_all_nodes_after_others_have_joined() {
+    let directory = with_dump();
+    let mut cluster = Cluster::start_at(vec![site(directory.path()), NodeSite::default(), NodeSite::default()], &[]);
+    cluster[0].wait_for(View::Log, "checkpoint written");
+    (0..3).for_each(|node| cluster[node].kill());
+    (0..3).for_each(|node| cluster[node].start_again());
+    cluster.wait_ready();
+    assert_eq!([cluster[1].say("DBSIZE"), cluster[2].say("GET a")], ["2", "1"]);
 }

@@ -37,7 +37,7 @@ pub struct RedisFiles {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// The digests of all of Redis's files in the directory, by name. Those that were not loaded are no newer.
+    /// The digests of all of Redis's files in the directory, by name. None is loaded later.
     files: BTreeMap<String, u64>,
     /// The file that was loaded, and the data directory that got it.
     loaded: String,
@@ -104,10 +104,10 @@ impl RedisFiles {
         let (path, files) = (directory.join(name), self.digests(directory)?);
         let is_done = |record: &Record| record.pending.is_none() && record.files.get(name) == files.get(name);
         if let Some(record) = Record::read(directory)?.filter(is_done) {
-            let (file, earlier, note) = (shown(&path), record.data_dir, shown(&directory.join(RECORD)));
+            let (file, earlier, note) = (shown(&path), record.summary(), shown(&directory.join(RECORD)));
             tracing::warn!(
-                "{file} is not loaded again: its data went to {earlier}, and may have changed since. A first start \
-                 loads it once more if {note} is deleted"
+                "{file} is not loaded again: {earlier}, where the data may have changed since. The next first start \
+                 loads it if {note} is deleted"
             );
             return Ok(None);
         }
@@ -159,6 +159,10 @@ impl RedisFiles {
 }
 
 impl Record {
+    fn summary(&self) -> String {
+        format!("a first start has loaded {} into {}", shown(Path::new(&self.loaded)), shown(Path::new(&self.data_dir)))
+    }
+
     fn read(directory: &Path) -> Result<Option<Self>, String> {
         let path = directory.join(RECORD);
         match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
@@ -183,13 +187,13 @@ impl Record {
     }
 }
 
-/// The data directory that has got the data of this file, unless the file has changed since.
-pub(super) fn loaded_into(path: &Path) -> Option<String> {
+/// Says which load has superseded this file, unless the file has changed since.
+pub(super) fn superseding_load(path: &Path) -> Option<String> {
     let (directory, name) = (directory_of(path), path.file_name()?.to_str()?);
     let record = Record::read(directory).ok()??;
     let modified = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
     let is_loaded = record.pending.is_none() && record.files.contains_key(name);
-    (is_loaded && modified(path) <= modified(&directory.join(RECORD))).then_some(record.data_dir)
+    (is_loaded && modified(path) <= modified(&directory.join(RECORD))).then(|| record.summary())
 }
 
 /// The checksum of a checkpoint that can be opened.

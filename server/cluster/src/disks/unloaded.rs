@@ -1,7 +1,7 @@
 //! Finds data on a node's disk or in its memory that is not served. The node leaves it untouched, and reports it in the
 //! log and in `larder status`, with the command that loads it.
 
-use super::redis_files::{RedisFiles, has_content, loaded_into};
+use super::redis_files::{RedisFiles, has_content, superseding_load};
 use larder_base::clock;
 use larder_base::text::shown;
 use larder_base::topology::HostPort;
@@ -105,10 +105,10 @@ impl UnloadedData {
 
     fn describe(&self, path: &Path) -> String {
         let (file, address) = (shown(path), &self.address);
-        if let Some(data_dir) = loaded_into(path) {
+        if let Some(load) = superseding_load(path) {
             return format!(
-                "{file} is not updated any more, since its data went to {data_dir} at a first start. A backup script \
-                 that copies it saves old data: use `larder backup`. Move it away to end this warning"
+                "{file} is not updated any more: {load}. A backup script that copies it saves old data, so use \
+                 `larder backup`. Move it away to end this warning"
             );
         }
         let name = name_of(path);

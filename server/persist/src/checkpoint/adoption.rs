@@ -29,6 +29,11 @@ impl Adoption {
         fs::read(&self.0).is_ok_and(|noted| noted == mark(backup, by))
     }
 
+    /// Whether no checkpoint has replaced the backup yet.
+    pub fn is_pending(&self) -> bool {
+        self.0.exists()
+    }
+
     /// Removes the marker, since there is a newer checkpoint.
     pub fn end(&self) {
         let _ = fs::remove_file(&self.0);

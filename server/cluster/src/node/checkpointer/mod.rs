@@ -4,6 +4,7 @@
 mod coordination;
 
 use super::ClusterNode;
+use super::startup_load::StartupLoad;
 use crate::disks::CheckpointUrgency;
 use crate::replicas::checkpoint::WrittenCheckpoint;
 use crate::replicas::cut::Cut;
@@ -17,7 +18,7 @@ use larder_base::ids::NodeNo;
 use larder_config::{SavePoints, Settings, setting};
 use larder_engine::flush_counter::{flushes, until_flushed};
 use larder_engine::node::{CheckpointRequest, PersistenceStats, WalStats};
-use larder_persist::checkpoint::{CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME};
+use larder_persist::checkpoint::{Adoption, CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME};
 use larder_persist::wal::{SyncMode, segments};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
@@ -358,6 +359,8 @@ impl Checkpointer {
     /// Starts a checkpoint whenever a save point is reached, until the task is dropped.
     pub async fn run(self: Arc<Self>) {
         let retention = &self.cluster.replicas().retention;
+        // Only a single node loads another cluster's checkpoint again, so it is replaced as soon as it is loaded.
+        let (is_adopted, load) = (Adoption::of(&self.cluster.data_dir).is_pending(), StartupLoad::new(true));
         loop {
             let is_awaited = tokio::select! {
                 () = clock::next_timer_tick(PERIOD) => false,
@@ -376,7 +379,8 @@ impl Checkpointer {
             let is_flushed = !points.is_empty() && self.lacks_flush();
             // While writes are stopped, no further change brings a save point closer.
             let is_due = points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()))
-                || self.stops_writes();
+                || self.stops_writes()
+                || is_adopted && stats.count == 0 && self.is_on() && !load.is_under_way(&self.cluster);
             let request = retention.request();
             if !may_try || !(is_flushed || is_due || request.is_some() || self.wal_needs_checkpoint(&stats, is_awaited))
             {
