@@ -139,10 +139,10 @@ fn every_way_to_a_key_is_checked() {
 /// What a user without any key may not try here, since it would end the connection, the node, the user's permissions or
 /// the data.
 #[rustfmt::skip]
-const LEFT_OUT: [&str; 29] = [
+const LEFT_OUT: [&str; 30] = [
     "acl|deluser", "acl|load", "acl|save", "acl|setuser", "auth", "client|kill", "client|pause", "client|reply", "cluster|forget",
     "cluster|meet", "config|rewrite", "config|set", "discard", "exec", "flushall", "flushdb", "function|flush", "function|restore", "hello",
-    "monitor", "multi", "quit", "reset", "select", "shutdown", "swapdb", "wait", "waitaof", "replicaof",
+    "monitor", "multi", "quit", "reset", "select", "shutdown", "swapdb", "wait", "waitaof", "replicaof", "larder|follower",
 ];
 /// These show the names of keys to any user that may run them, as in Redis; the operator's guide says so.
 const NAMERS: [&str; 7] =

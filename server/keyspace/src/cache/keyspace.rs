@@ -37,7 +37,9 @@ impl Keyspace {
     pub fn freshness(&self, key: &[u8], now: UnixMs) -> Freshness {
         let items = &self.of(key).items;
         match items.find(self.hash(key), key) {
-            Some(Found { at, .. }) if !items.heap.is_expired(at, now) => Freshness::Fresh(items.heap.deadline(at)),
+            Some(Found { at, .. }) if !items.heap.is_expired(at, now) => {
+                Freshness::Fresh(items.heap.deadline(at).map(crate::held::seen))
+            }
             Some(Found { at, .. }) if items.heap.parts(at).1.is_collection() || items.heap.is_unconfirmed(at, now) => {
                 Freshness::Absent
             }
