@@ -135,7 +135,12 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored("repl-diskless-sync-max-replicas", Integer(0, INT), "0"),
     also("repl-ping-slave-period", ignored("repl-ping-replica-period", Integer(1, INT), "10")),
     ignored("repl-timeout", Integer(1, INT), "60"),
-    ignored("propagation-error-behavior", OneOf(&["ignore", "panic", "panic-on-replicas"]), "ignore"),
+    fact(
+        "propagation-error-behavior",
+        OneOf(&["ignore", "panic", "panic-on-replicas"]),
+        "ignore",
+        "a replicated write that fails ends no node; larder status reports it",
+    ),
     // Redis Cluster.
     fact(
         "cluster-enabled",

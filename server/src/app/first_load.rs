@@ -86,6 +86,7 @@ fn load(files: &RedisFiles, settings: &Settings, waiting: &Waiting) -> Result<()
         }
     };
     let failed = |reason: String| {
+        let reason = reason.trim_end_matches('.');
         format!(
             "{file} cannot be loaded, so the node does not start: {reason}. The file is unchanged. To start without \
              it, move it away; `larder import` then loads what it can"
