@@ -141,6 +141,12 @@ prepare() {
         command redis-cli -h 10.0.0.7 -a password SAVE 2>/dev/null
         serve
         ;;
+    "Starting in Redis's directory")
+        mount -t tmpfs none /var/lib/redis
+        redis-server --dir /var/lib/redis >redis.log 2>&1 &
+        until command redis-cli SET greeting hello 2>/dev/null | grep -q OK; do sleep 0.1; done
+        trap '[ "$(command redis-cli GET greeting)" = hello ] || exit 1' EXIT
+        ;;
     "Mirrors" | "Comparing with another server")
         printf '127.0.0.1 localhost larder\n127.0.0.2 old\n' >hosts
         mount --bind hosts /etc/hosts
