@@ -47,7 +47,8 @@ impl HeldTtls {
         let is_wanted = following.may_hold_ttls();
         if self.has_marker.swap(is_wanted, Ordering::Relaxed) != is_wanted
             && let Some(path) = marker(node)
-            && let Err(error) = if is_wanted { fs::write(&path, "") } else { fs::remove_file(&path) }
+            && let Err(error) =
+                if is_wanted { larder_base::disk::replace_file(&path, b"") } else { fs::remove_file(&path) }
         {
             tracing::warn!(%error, path = %path.display(), "cannot record whether TTLs are on hold");
         }
