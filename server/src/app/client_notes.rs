@@ -1,5 +1,5 @@
-//! What status says about a node's cluster and Sentinel clients: the defaults that the end of an upgrade changes for
-//! them, and a replica port that they lack.
+//! What status says about a node's clients: what the end of an upgrade changes for them, and a replica port that they
+//! lack.
 
 use super::node::Node;
 use larder_base::feature_level::FeatureLevel;
@@ -12,6 +12,10 @@ const ROLES: &str = "when the upgrade is finished, nodes with a sentinel-port re
                      master: if standalone clients check the role, CONFIG SET sentinel-replica-role master";
 const FLUSHES: &str = "when the upgrade is finished, a port that is shown as a replica refuses FLUSHALL and FLUSHDB: send \
                        them to the masters";
+const FAILED_SAVES: &str = "when the upgrade is finished, stop-writes-on-bgsave-error yes takes effect: writes get MISCONF \
+                            while checkpoints fail";
+const LONG_COMMANDS: &str =
+    "when the upgrade is finished, client-query-buffer-limit takes effect: longer commands fail";
 const NO_REPLICAS: &str = "cluster clients connect, but not every node has a replica port, so a node's stop moves slots to \
                            other masters, and leaves Redisson's local caches stale: set replica-port";
 
@@ -26,10 +30,14 @@ fn notes(settings: &Settings, has_cluster_clients: bool, has_peers: bool) -> Vec
     let [has_sentinel_port, has_replica_port] =
         [setting!("sentinel-port"), setting!("replica-port")].map(|name| settings.number(name) != 0);
     let lacks_replica_port = !has_replica_port && !settings.is_given(setting!("replica-port"));
+    let is_pending = |name| level < FeatureLevel::SAFETY_SETTINGS && settings.is_given(name);
+    let stop_writes = setting!("stop-writes-on-bgsave-error");
     let all = [
         (DISCOVERY, has_cluster_clients && will_change(setting!("cluster-discovery"))),
         (ROLES, has_sentinel_port && will_change(setting!("sentinel-replica-role"))),
         (FLUSHES, has_replica_port && level < FeatureLevel::READ_ONLY_REPLICAS),
+        (FAILED_SAVES, is_pending(stop_writes) && settings.get(stop_writes) == "yes"),
+        (LONG_COMMANDS, is_pending(setting!("client-query-buffer-limit"))),
         (NO_REPLICAS, has_cluster_clients && has_peers && lacks_replica_port),
     ];
     all.into_iter().filter(|(_, applies)| *applies).map(|(text, _)| text.to_owned()).collect()
@@ -43,10 +51,12 @@ mod tests {
     fn defaults_are_named_until_they_change_and_values_that_are_set_stay() {
         let ports = [("sentinel-port", "1"), ("replica-port", "2")];
         let set = [ports[0], ("replica-port", "0"), ("cluster-discovery", "yes"), ("sentinel-replica-role", "master")];
+        let ignored = [set[1], set[2], ("stop-writes-on-bgsave-error", "yes"), ("client-query-buffer-limit", "2mb")];
         for (flags, before, after, values) in [
             (&[][..], &[DISCOVERY, NO_REPLICAS][..], &[NO_REPLICAS][..], ["sentinel", "master"]),
             (&ports, &[DISCOVERY, ROLES, FLUSHES], &[], ["sentinel", "slave"]),
             (&set, &[], &[], ["yes", "master"]),
+            (&ignored, &[FAILED_SAVES, LONG_COMMANDS], &[], ["yes", "master"]),
         ] {
             let flags: Vec<_> = flags.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             let settings = Settings::load(None, &flags).unwrap();
