@@ -61,6 +61,10 @@ pub(super) fn choose_pace(state: &mut PartitionState, mut now: Clocks) {
         // Its reads have gone by this time.
         state.clock = state.clock.max(offset_ms + now.boot_ms);
     }
+    if !is_logged && keeps_time(state) {
+        // No entry records the time of its commands, whose leases and feeds must step back as well.
+        state.clock = state.clock.max(now.wall_ms);
+    }
     state.pace = if keeps_time(state) { state.pace.next(state.term, state.clock, now) } else { Pace::Wall };
 }
 
@@ -114,6 +118,16 @@ mod tests {
         ] {
             assert_eq!(Pace::Wall.next(3, clock, now), pace, "{clock}, {now:?}");
         }
+    }
+
+    #[test]
+    fn a_partition_without_a_log_steps_back_although_nothing_has_expired() {
+        let partition = crate::partition::testing::partition(Role::Solo);
+        let (mut state, ahead) = (partition.lock(), NOON + 3_600_000);
+        choose_pace(&mut state, Clocks { wall_ms: ahead, confirmed_ms: Some(ahead), ..CONFIRMED });
+        assert_eq!(state.pace, Pace::Wall);
+        choose_pace(&mut state, CONFIRMED);
+        assert_eq!(state.pace, Pace::Stepping(NOON));
     }
 
     #[test]
