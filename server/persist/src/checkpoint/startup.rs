@@ -114,7 +114,7 @@ impl StartupCheckpoint {
         let mut place = self.unopened.lock();
         let Some(unopened) = &mut *place else { return Ok(()) };
         let (path, now) = (&unopened.path, clock::unix_ms());
-        if unopened.failed_ms.is_some_and(|failed| now.saturating_sub(failed) < RETRY_PAUSE_MS) {
+        if unopened.failed_ms.is_some_and(|failed| now.abs_diff(failed) < RETRY_PAUSE_MS) {
             let source = io::Error::other("the disk has failed a moment ago");
             return Err(CheckpointError::Io { path: path.clone(), source });
         }

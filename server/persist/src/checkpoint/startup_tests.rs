@@ -149,6 +149,15 @@ fn a_disk_that_fails_is_tried_again_and_nothing_is_put_aside() {
 }
 
 #[test]
+fn a_wall_clock_that_steps_back_does_not_delay_the_next_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(saved(dir.path(), false));
+    let checkpoint = find(dir.path(), [1; 20]);
+    checkpoint.unopened.lock().as_mut().unwrap().failed_ms = Some(clock::unix_ms() + 3_600_000);
+    assert!(checkpoint.section(PartitionId(0)).is_ok());
+}
+
+#[test]
 fn a_newer_checkpoint_cancels_the_replay_of_the_older() {
     let dir = tempfile::tempdir().unwrap();
     let checkpoint = StartupCheckpoint::find(dir.path(), [1; 20], Box::new(|| unreachable!("nobody needs it")));
