@@ -203,3 +203,17 @@ fn no_error_repeats_a_password() {
         }
     }
 }
+
+#[test]
+fn a_full_sync_without_flushall_leaves_no_overdue_key() {
+    let cluster = Cluster::start(1, &["--rename-command", "FLUSHALL", ""]);
+    let (mut earlier, mut here) = (cluster[0].connect().unwrap(), cluster[0].connect().unwrap());
+    let overdue = format!("PEXPIREAT jobs {}", (1u64 << 45) + 10_000);
+    for command in ["LARDER FOLLOWER BEGIN earlier", "LARDER FOLLOWER WRITE", "RPUSH jobs old", &overdue] {
+        earlier.words(command).unwrap();
+    }
+    let source = source_with(b"", &["RPUSH jobs new", "SET brief 1 PXAT 10000", "SET last 1"]);
+    assert_eq!(here.say(&format!("REPLICAOF {} {}", source.ip(), source.port())), "OK");
+    wait_for_number(&mut here, "EXISTS last", 1);
+    assert_eq!([here.say("LLEN jobs"), here.say("LINDEX jobs 0"), here.say("DBSIZE")], ["1", "new", "3"]);
+}

@@ -106,7 +106,7 @@ pub enum FollowerStep {
     /// Takes the lease, also from another follower.
     Begin,
     Renew,
-    /// Renews the lease before a full sync, which makes up for TTLs that were released too early.
+    /// Renews the lease and stops a release before a full sync, which makes up for TTLs that were released too early.
     Resync,
     /// Renews the lease, and lets the leaders release the held TTLs.
     Release,

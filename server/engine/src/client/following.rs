@@ -15,7 +15,7 @@ pub const LEASE: Duration = Duration::from_secs(8);
 /// How long a node that has restarted under a lease waits for its renewal.
 const RESTART_LEASE: Duration = Duration::from_secs(2);
 
-/// A lease never returns to an earlier stage, so a late renewal does no harm.
+/// A renewal never returns a lease to an earlier stage, so a late one does no harm.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Holding,
@@ -109,7 +109,8 @@ impl Following {
                 self.has_writes.store(false, Ordering::Relaxed);
             }
             lease.has_released &= step != FollowerStep::Resync;
-            lease.stage = if is_new { stage } else { stage.max(lease.stage) };
+            let holds_again = step == FollowerStep::Resync && lease.stage == Stage::Releasing;
+            lease.stage = if is_new || holds_again { stage } else { stage.max(lease.stage) };
             id.clone_into(&mut lease.id);
             let until_ns = if lease.stage == Stage::Ended { 0 } else { now_ns + LEASE.as_nanos() as u64 };
             self.until_ns.store(until_ns, Ordering::Release);
@@ -177,8 +178,10 @@ mod tests {
         node.take(Release, "b", 0);
         node.take(Renew, "b", 0);
         assert!(node.is_active(0) && node.permits_release(0));
+        assert!(!node.take(Resync, "b", 0).has_released && !node.permits_release(0));
         node.take(End, "b", 0);
         node.take(Renew, "b", 0);
+        node.take(Resync, "b", 0);
         assert!(!node.is_active(0) && node.settle(0) && !node.may_hold_ttls());
     }
 }

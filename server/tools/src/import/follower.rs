@@ -160,7 +160,7 @@ impl SourceFollower {
             if shards.is_empty() {
                 self.hold.prepare_full_sync().await?;
                 // Keys that the source does not have must not stay.
-                target.empty().await?;
+                target.empty(&self.hold).await?;
             }
             let (bytes, name) = (length(&snapshot), snapshot.stream.primary.server().address.to_string());
             let on_progress = |loaded| self.status.set_phase(Phase::Storing(done.and(loaded)));
@@ -327,14 +327,16 @@ async fn has_lease(server: &Server) -> Option<bool> {
 
 impl Target {
     /// Deletes all that the cluster has.
-    async fn empty(&mut self) -> Outcome {
+    async fn empty(&mut self, hold: &Hold) -> Outcome {
         let emptied = match self.connection.call(&[b"FLUSHALL"]).await {
             Err(larder_client::Error::Reply(reason)) if reason.starts_with("ERR unknown command") => {
                 let (mut server, none) = (Endpoint::direct(self.server.clone()).await?, Indexes::default());
                 let present = indexes::list(&mut server).await?;
                 let drops = indexes::plan(&none, &present, true, &|_| true);
                 none.describe(&indexes::execute(&mut server, drops).await?).into_iter().for_each(self.report_warning);
-                super::deletion::delete_all(&mut self.connection, self.database).await
+                let deleted = super::deletion::delete_all(&mut self.connection, self.database).await;
+                hold.remove_overdue().await?;
+                deleted
             }
             reply => reply.map(drop),
         };

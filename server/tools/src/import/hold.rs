@@ -98,6 +98,12 @@ impl Hold {
         self.confirm("RESYNC").await.map(drop)
     }
 
+    /// Removes the keys that are overdue, which SCAN hides, before a full sync. Other keys get their true TTLs.
+    pub(super) async fn remove_overdue(&self) -> Outcome {
+        self.until_released(|_| {}).await?;
+        self.prepare_full_sync().await
+    }
+
     async fn confirm(&self, step: &str) -> Result<Report, ExitError> {
         match self.caller.take(step).await.map_err(explain)? {
             Report { other: Some(_), .. } => Err(self.lose("another import, or REPLICAOF, has taken the cluster over")),
