@@ -46,3 +46,16 @@ fn a_count_that_the_source_has_cached_is_no_difference() {
     assert_ends(following.switch_over(), 0, "");
     assert_eq!(number(&mut cluster[0].connect().unwrap(), "PFCOUNT visitors"), 3);
 }
+
+#[test]
+fn an_export_fails_if_it_would_leave_out_functions() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut here, directory) = (cluster[0].connect().unwrap(), tempfile::tempdir().unwrap());
+    assert_eq!(here.say("ACL SETUSER reader on >secret ~* +@all -function"), "OK");
+    let file = directory.path().join("dump.rdb").display().to_string();
+    let export = || larder(cluster[0].address(), &["export", &file, "--user", "reader", "--password", "secret"]);
+    assert_ends(export(), 0, "keys written");
+    let library = b"#!lua name=one\nredis.register_function('one', function() return 1 end)";
+    assert_eq!(here.command(&[b"FUNCTION", b"LOAD", library]).unwrap().text(), "one");
+    assert_ends(export(), 1, "FUNCTION LIST");
+}

@@ -5,6 +5,8 @@ use super::signals::Signals;
 use super::url::without_password;
 use super::{Progress, Remote, mirror};
 use crate::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
+use crate::endpoint::info;
+use crate::replies::text_of;
 use crate::report_warning;
 use crate::{ExitError, Outcome, failed, indexes, misconfigured};
 use clap::ArgMatches;
@@ -114,8 +116,12 @@ async fn write_file(
     let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
     let mut writer = FileWriter::create(path, reads).map_err(explained)?;
     writer.watch_depth();
-    if let Err(error) = dump_libraries(client, &mut writer).await {
-        report_warning(format!("if the cluster has functions, they are left out: {error}"));
+    if let Err(error) = dump_libraries(client, &mut writer).await
+        && !has_no_functions(client).await
+    {
+        return Err(failed(format!(
+            "no file was written, since it might leave out functions, which need FUNCTION LIST: {error}"
+        )));
     }
     let sizes = client.sizes().await?;
     let keys = dump_keys(client, &mut writer, sizes, |_| true, on_progress, report_warning).await?;
@@ -144,4 +150,10 @@ async fn write_file(
     }
     writer.finish().map_err(explained)?;
     Ok(ExportSummary { keys, warnings })
+}
+
+/// Whether INFO shows that the cluster has no function library.
+async fn has_no_functions(client: &mut ClusterClient) -> bool {
+    let memory = client.call(&[b"INFO", b"memory"]).await;
+    memory.is_ok_and(|text| info::field(&text_of(&text), "number_of_libraries") == Some(0u64))
 }
