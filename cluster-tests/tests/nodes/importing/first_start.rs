@@ -152,3 +152,38 @@ fn the_load_survives_a_crash_of_all_nodes_after_others_have_joined() {
     cluster.wait_ready();
     assert_eq!([cluster[1].say("DBSIZE"), cluster[2].say("GET a")], ["2", "1"]);
 }
+
+#[test]
+fn a_restore_keeps_what_clients_write_while_it_measures_its_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let items = String::from_iter((0..100_000).map(|number| format!("\0\x06{number:06}\x01v")));
+    fs::write(directory.path().join("dump.rdb"), rdb(items.as_bytes())).unwrap();
+    let mut node = start_in(directory.path(), &[]);
+    node.wait_ready(TIMEOUT);
+    let (backup, mut here) = (directory.path().join("backup").display().to_string(), node.connect().unwrap());
+    assert_ends(larder(node.address(), &["backup", &backup]), 0, "");
+    let mut command = Command::new(larder_binary());
+    command.args(["restore", &backup, "--node", &node.address().to_string()]);
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let told = BufReader::new(child.stderr.take().unwrap()).lines();
+    let mut restoring = ImportProcess { child, told };
+    restoring.wait_for("holds only what it loaded");
+    assert_eq!(here.say("SET mine 1"), "OK");
+    restoring.told.by_ref().for_each(drop);
+    assert_eq!(here.say("GET mine"), "1");
+}
+
+#[test]
+fn following_keeps_what_clients_write_before_its_hold() {
+    let directory = with_dump();
+    let mut node = start_in(directory.path(), &[]);
+    node.wait_ready(TIMEOUT);
+    let source = TcpListener::bind("127.0.0.1:0").unwrap();
+    let child = follow(source.local_addr().unwrap(), node.address(), &[]);
+    // The import has examined the cluster by now, and waits for its source.
+    let accepted = source.accept().unwrap();
+    assert_eq!(node.say("SET a mine"), "OK");
+    drop((source, accepted));
+    let output = child.wait_with_output().unwrap();
+    assert_ends((output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned()), 1, "--replace deletes");
+}

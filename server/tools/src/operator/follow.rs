@@ -11,7 +11,7 @@ use crate::endpoint::markers::MARKER_KEY;
 use crate::endpoint::origin::Origin;
 use crate::endpoint::server::Server;
 use crate::import::sentinels::pause_warning;
-use crate::import::{Evictions, Hold, Phase, SourceFollower, Status, Target};
+use crate::import::{Evictions, Hold, Phase, SourceFollower, Status, Target, holds_only_first_load};
 use crate::{Outcome, failed, report_warning, say};
 use clap::ArgMatches;
 use serde_json::json;
@@ -63,6 +63,7 @@ pub(super) async fn run(
     follower.hold.begin().await?;
     let following = async {
         // A client may have written just before the hold.
+        target.replace = matches.get_flag("replace") || holds_only_first_load(&remote.server()).await;
         require_empty(remote, &mut target).await?;
         drop(target);
         follow_until_signal(&follower, evictions, remote.json, &mut signals, progress).await?;

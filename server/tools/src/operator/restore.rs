@@ -45,6 +45,10 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     let show = |keys| progress.show_bar("measuring", keys, archive.keys, format_args!("{keys} keys"));
     let demand = Demand::of(&mut client, &archive, &rules, &status, show).await;
     demand.and_then(|demand| demand.check(&rules, &status, allows_eviction)).map_err(unchanged)?;
+    // Measuring a large file takes minutes.
+    if existing == Existing::Flush && !matches.get_flag("flush") && !holds_only_first_load(&remote.server()).await {
+        return Err(unchanged(failed("clients may have written meanwhile: give --flush or --merge")));
+    }
 
     let restoring = async {
         let loaded = restore_data(&mut client, &archive, &rules, existing, progress).await?;
