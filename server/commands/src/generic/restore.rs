@@ -168,8 +168,8 @@ pub fn load(keyspace: &mut Keyspace, key: &[u8], payload: &[u8]) -> Result<(), C
     let payload = larder_rdb::open(payload, PayloadVersions::AnyVersion).ok_or(BAD_FOOTER)?;
     let mut context = Context::new(keyspace, 0);
     match Value::read(payload, PayloadVersions::AnyVersion).map_err(refusal)?.build(&context) {
-        Ok(built) => _ = context.store_built(key, built),
-        Err(string) => _ = context.keyspace.set_string(key, &string, Deadline::Clear, None),
+        Ok(built) => context.store_built(key, built),
+        Err(string) => context.keyspace.set_string(key, &string, Deadline::Clear, None),
     }
     Ok(())
 }
