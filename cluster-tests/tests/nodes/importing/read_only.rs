@@ -52,22 +52,26 @@ fn a_follower_that_was_frozen_erases_no_write() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(3, &[]);
     let (mut here, mut other) = (cluster[1].connect().unwrap(), cluster[2].connect().unwrap());
+    let mut source = Client::connect(redis.address(), TIMEOUT).unwrap();
+    let mut write_at_source = || assert_eq!(source.say("SET mine theirs"), "OK");
     let mut following = ImportProcess::start(redis.address(), cluster[0].address(), &["--replace"]);
     assert_eq!(here.say("SET mine 1"), READ_ONLY);
     following.signal("-STOP");
     wait_for_text(&mut here, "SET mine 1", "OK");
+    write_at_source();
     following.signal("-CONT");
     following.wait_for("clients have written");
-    assert_eq!((following.child.wait().unwrap().code(), number(&mut here, "DEL mine")), (Some(1), 1));
+    assert_eq!((following.child.wait().unwrap().code(), here.say("GETDEL mine")), (Some(1), "1".into()));
 
     replicaof(&mut cluster[0].connect().unwrap(), redis.address());
     wait_for_text(&mut cluster[0].connect().unwrap(), "INFO replication", "master_link_status:up");
     cluster[0].signal(Signal::STOP);
     wait_for_text(&mut here, "SET mine 1", "OK");
+    write_at_source();
     cluster[0].signal(Signal::CONT);
     wait_for_text(&mut cluster[0].connect().unwrap(), "INFO replication", "clients have written");
     wait_for_text(&mut other, "INFO replication", "following:0");
-    assert_eq!(number(&mut other, "DEL mine"), 1);
+    assert_eq!(other.say("GET mine"), "1");
 }
 
 #[test]

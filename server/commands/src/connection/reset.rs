@@ -45,7 +45,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.has_sentinel_login = false;
     session.select(DatabaseNo::FIRST);
     session.set_readonly(false);
-    session.is_follower = false;
+    session.follower_epoch = None;
     session.asking = false;
     session.no_touch = false;
     session.pipeline_order = None;

@@ -39,6 +39,8 @@ pub struct Following {
     lease: Mutex<Lease>,
     /// The boot time at which the lease runs out.
     until_ns: AtomicU64,
+    /// The number of times that a lease has run out, ended or been taken over, as of the last step.
+    interruptions: AtomicU64,
     /// Whether a client's write was admitted since a follower last began.
     has_writes: AtomicBool,
     may_hold_ttls: AtomicBool,
@@ -79,6 +81,13 @@ impl Following {
         now_ns < self.until_ns.load(Ordering::Acquire)
     }
 
+    /// Changes whenever the lease is interrupted. A follower's connection may write only while this is what it was when
+    /// the connection began to: clients may have written since, and a renewal does not undo that.
+    pub fn epoch(&self, now_ns: u64) -> u64 {
+        let has_run_out = (1..=now_ns).contains(&self.until_ns.load(Ordering::Acquire));
+        self.interruptions.load(Ordering::Acquire) + u64::from(has_run_out)
+    }
+
     /// Notes that a client's write was admitted.
     #[inline]
     pub fn note_write(&self) {
@@ -107,6 +116,10 @@ impl Following {
             let is_new = lease.id != id;
             if is_new && step == FollowerStep::Begin {
                 self.has_writes.store(false, Ordering::Relaxed);
+            }
+            let is_cut_short = stage == Stage::Ended || is_new && !lease.id.is_empty();
+            if lease.stage != Stage::Ended && (is_cut_short || !self.is_active(now_ns)) {
+                self.interruptions.fetch_add(1, Ordering::AcqRel);
             }
             lease.has_released &= step != FollowerStep::Resync;
             let holds_again = step == FollowerStep::Resync && lease.stage == Stage::Releasing;
@@ -163,6 +176,24 @@ mod tests {
         assert_eq!(node.take(Renew, "a", LATE), Report { has_writes: true, has_released: true, ..Report::default() });
         assert_eq!(node.take(Resync, "a", LATE), Report { has_writes: true, ..Report::default() });
         assert!(node.take(Begin, "a", LATE).has_writes && !node.take(Begin, "b", LATE).has_writes);
+    }
+
+    #[test]
+    fn the_epoch_changes_once_with_each_interruption() {
+        let node = Following::default();
+        for (step, id, now_ns, before, after) in [
+            (Begin, "a", 0, 0, 0),
+            (Renew, "a", 1, 0, 0),
+            (Renew, "a", LATE + 1, 1, 1),
+            (Begin, "b", LATE + 2, 1, 2),
+            (Release, "b", LATE + 3, 2, 2),
+            (End, "b", LATE + 4, 2, 3),
+            (Begin, "c", 9 * LATE, 3, 3),
+        ] {
+            assert_eq!(node.epoch(now_ns), before, "{step:?}");
+            node.take(step, id, now_ns);
+            assert_eq!(node.epoch(now_ns), after, "{step:?}");
+        }
     }
 
     #[test]

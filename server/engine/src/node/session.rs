@@ -40,8 +40,9 @@ pub struct Session {
     pub operator_commands_only: bool,
     /// Whether it is a request to the REST API.
     pub is_rest: bool,
-    /// After LARDER FOLLOWER WRITE: the connection may write while the cluster follows another server.
-    pub is_follower: bool,
+    /// After LARDER FOLLOWER WRITE: the [epoch](crate::client::following::Following::epoch) of the follower's lease in
+    /// which the connection may write.
+    pub follower_epoch: Option<u64>,
     /// After READONLY.
     pub readonly: bool,
     /// After ASKING, for the next command.
@@ -101,7 +102,7 @@ impl Session {
             users_version: 0,
             operator_commands_only: false,
             is_rest: false,
-            is_follower: false,
+            follower_epoch: None,
             readonly: false,
             asking: false,
             no_touch: false,

@@ -141,11 +141,15 @@ impl ClientExecutor {
         let mut queued = self.transaction.iter().filter(|it| sent.controls(Control::Exec) && !it.aborted);
         let writes =
             changes_data(candidate.entry) || queued.any(|it| it.commands().any(|(entry, _)| changes_data(entry)));
-        if !writes || self.runner.session.is_follower {
+        if !writes {
             return true;
         }
         let clients = self.runner.dispatcher.node.clients();
-        if !clients.following.is_active(self.runner.cached.now.boot_ns) {
+        let now_ns = self.runner.cached.now.boot_ns;
+        if let Some(epoch) = self.runner.session.follower_epoch {
+            return epoch == clients.following.epoch(now_ns);
+        }
+        if !clients.following.is_active(now_ns) {
             clients.following.note_write();
             return true;
         }

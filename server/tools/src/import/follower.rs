@@ -84,6 +84,10 @@ impl SourceFollower {
                     tokio::time::sleep(PAUSE).await;
                 }
                 Err(StopReason::Gap(reason)) => {
+                    // A hold that is lost explains the gap, and has other ways on.
+                    if let Some(lost) = self.hold.has_lapsed().await.err().filter(|_| self.hold.is_lost()) {
+                        return Err(lost);
+                    }
                     return Err(failed(format!("{reason}. Begin again with --replace: it deletes what was copied")));
                 }
             }

@@ -377,6 +377,7 @@ impl Target {
                 let stored = self.stats.stored;
                 return Err(failed(format!("the memory is full. Keys imported before: {stored}. {reason}")));
             }
+            Err(reason) if self.is_fenced(&reason) => return Err(failed(format!("{FENCED}. Begin again"))),
             Err(reason) => self.refuse(key, &reason),
         }
         Ok(())
@@ -452,6 +453,7 @@ impl Target {
                     Error::Reply(reason) if reason.starts_with("OOM") => {
                         return Err(failed(format!("the memory is full: {reason}")).into());
                     }
+                    Error::Reply(reason) if self.is_fenced(&reason) => return Err(StopReason::Gap(FENCED.to_owned())),
                     Error::Reply(reason) if self.is_one_of_many_shards && is_duplicate(write, &reason) => {}
                     Error::Reply(reason) if self.indexes_offset.is_some() && is_settled(write, &reason) => {}
                     Error::Reply(reason) if !is_transient(&reason) => {
@@ -465,7 +467,14 @@ impl Target {
     }
 }
 
+const FENCED: &str = "the import was interrupted for so long that clients may have written to the cluster";
+
 impl Target {
+    /// Whether an error says that the hold was interrupted since this connection was opened.
+    fn is_fenced(&self, reason: &str) -> bool {
+        self.server.is_follower && reason.contains("READONLY")
+    }
+
     fn refuse_write(&mut self, write: &[Bytes], reason: &str) -> String {
         let command = write[0].escape_ascii().to_string();
         let key = write.get(1).map(|key| format!(" {}", user_data(key.escape_ascii()))).unwrap_or_default();

@@ -27,7 +27,8 @@ pub(super) static FOLLOWER: CommandSpec = CommandSpec {
 
 fn run(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     if args.len() == 3 && is(&args[2], "WRITE") {
-        context.session.is_follower = true;
+        let now_ns = (context.node.env().boot_ns)();
+        context.session.follower_epoch = Some(context.node.clients().following.epoch(now_ns));
         reply.ok();
         return Ok(Flow::Done);
     }
