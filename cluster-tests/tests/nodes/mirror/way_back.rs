@@ -59,6 +59,22 @@ fn a_flushed_target_is_filled_again_and_a_write_at_any_of_its_nodes_stops_the_mi
 }
 
 #[test]
+fn a_restart_of_the_target_hides_no_write_from_the_next_mirror() {
+    let (cluster, directory) = (Cluster::start(1, &[]), tempfile::tempdir().unwrap());
+    let mut standby = lone_node(directory.path());
+    let (source, target) = (cluster[0].address(), standby.address());
+    let mirror = Mirror::start(source, target, &[]);
+    mirror.signal(Signal::TERM);
+    mirror.wait_exit();
+    run(target, "SET mine 1");
+    standby.stop(TIMEOUT);
+    standby.start_again();
+    standby.wait_ready(TIMEOUT);
+    assert_ends(Mirror::begin(source, target, &[]).wait_exit(), 1, "may have written there");
+    assert_eq!(run(target, "GET mine").text(), "1");
+}
+
+#[test]
 fn a_source_that_has_returned_to_older_files_does_not_overwrite_its_target() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let directory = tempfile::tempdir().unwrap();

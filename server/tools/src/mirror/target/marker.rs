@@ -7,9 +7,6 @@ use larder_base::clock;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Maximum downtime after which a mirror may resume although the target's counters were lost.
-const UNPROVEN_AGE_MAX: Duration = Duration::from_secs(60);
-
 /// The source, scope and flags with which a mirror claims its target.
 #[derive(Debug, Clone)]
 pub struct Claim {
@@ -84,8 +81,8 @@ impl Claim {
         // A source that has restarted since may have been down with the mirror.
         let has_restarted = found.renewed_ms > 0 && self.source_started_ms > Some(found.renewed_ms);
         let could_have_proof = !found.is_shared && !found.writes.is_empty();
-        let is_long =
-            has_restarted && found.age() >= LONG_ABSENCE || could_have_proof && found.age() >= UNPROVEN_AGE_MAX;
+        // Counters that were lost while no mirror ran may have shown a client's writes, however short that time was.
+        let is_long = has_restarted && found.age() >= LONG_ABSENCE || could_have_proof;
         found.objection(reading, is_long).or(found.is_in_use.then_some(Objection::Doubt))
     }
 
@@ -105,7 +102,10 @@ impl Claim {
                     true => "was copied before the source counted a possible loss of writes",
                     false => "is a copy of another cluster, or of a server that has restarted since",
                 };
-                return Err(Error::Fatal(format!("{target} {why}. To overwrite it all the same, give --accept-loss")));
+                return Err(Error::Fatal(format!(
+                    "{target} {why}. To keep it, run `larder promote` with its URL. To overwrite it all the same, give \
+                     --accept-loss"
+                )));
             }
             if let Some(objection) = self.objection(found, &reading).filter(|_| !self.replace) {
                 return Err(in_use(target, objection));
