@@ -38,6 +38,9 @@ impl HeldTtls {
         let is_abandoned = following.may_hold_ttls() && !following.is_active(now_ns);
         if is_abandoned && node.cluster.serves().is_ok() && node.level() >= FeatureLevel::FOLLOWER_LEASE {
             if self.is_unannounced.swap(false, Ordering::Relaxed) {
+                tracing::warn!(
+                    "REPLICAOF or an import ran before this node's start, and has ended: repeat it to go on"
+                );
                 let announcing = follower::take(node, FollowerStep::End, MARKER);
                 (node.env().spawn)(Box::pin(async move { drop(announcing.await) }));
             } else if node.held_ttls(false) == 0 && following.settle(now_ns) {
