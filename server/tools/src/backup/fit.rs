@@ -205,7 +205,10 @@ impl Demand {
     /// be evicted.
     pub fn check(&self, rules: &MemoryRules, status: &Status, allows_eviction: bool) -> Outcome {
         if let Some(shortage) = self.shortage(rules, status, false) {
-            return Err(failed(format!("the keys that cannot be evicted need {shortage}")));
+            return Err(failed(format!(
+                "under {POLICY} {}, the keys that cannot be evicted need {shortage}",
+                rules.policy
+            )));
         }
         match self.shortage(rules, status, true).filter(|_| !allows_eviction) {
             Some(shortage) => Err(failed(format!(
