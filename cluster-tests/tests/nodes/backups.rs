@@ -142,7 +142,8 @@ fn a_restore_fails_unless_everything_arrives() {
     assert_eq!(target.ask("GET mine").text(), "1");
     expect(larder("restore", &file, &target, &["--flush"]), 0, "keys: 400");
     assert_eq!(target.ask("DBSIZE"), Value::Integer(0));
-    for (policy, reason) in [("allkeys-lru", "changed: the keys need"), ("noeviction", "changed: the keys that cannot")]
+    for (policy, reason) in
+        [("allkeys-lru", "changed: the keys need"), ("noeviction", "changed: under maxmemory-policy noeviction")]
     {
         target.ask(&format!("CONFIG SET maxmemory 4mb maxmemory-policy {policy}"));
         expect(larder("restore", &file, &target, &["--flush"]), 1, reason);

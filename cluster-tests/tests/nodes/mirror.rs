@@ -391,8 +391,6 @@ fn a_mirror_resumes_after_its_own_end_but_not_after_a_loss_at_the_source() {
         mirror.signal(signal);
         assert_eq!(mirror.wait_exit().0, code);
         run(source, &format!("DEL key:{number}; APPEND key:9 x; SET new:{number} x"));
-        // Saves the wait for the lease of a killed mirror to expire.
-        run(target, &format!("PEXPIRE {LEASE} 500; CONFIG RESETSTAT"));
         mirror = Mirror::start(source, target, &[]);
         assert_eq!(content(target), content(source));
     }

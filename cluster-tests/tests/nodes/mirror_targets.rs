@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cluster_tests::process::{Client, Cluster, RedisServer, Value, leave_out, wait_until};
 use larder_client::Options;
-use larder_tools::endpoint::markers::{LEASE_KEY, MARKER_KEY};
+use larder_tools::endpoint::markers::MARKER_KEY;
 use larder_tools::endpoint::model::{Error, Identity, Item, Key, Read, Scope, Store};
 use larder_tools::endpoint::origin::Origin;
 use larder_tools::endpoint::server::Server;
@@ -37,12 +37,6 @@ fn redis() -> Option<RedisServer> {
 
 fn ask(address: SocketAddr, words: &str) -> Value {
     Client::connect(address, TIMEOUT).unwrap().words(words).unwrap()
-}
-
-/// Saves the wait for a lease to expire, without a write that the next mirror could find.
-fn end_lease(address: SocketAddr) {
-    ask(address, &format!("DEL {LEASE_KEY}"));
-    ask(address, "CONFIG RESETSTAT");
 }
 
 async fn connect(address: SocketAddr) -> Endpoint {
@@ -133,7 +127,6 @@ async fn check_fencing(server: SocketAddr) {
     });
     assert_eq!(ask(server, "GET k").text(), "newer");
 
-    end_lease(server);
     let mut successor = claim(server, plain()).await.unwrap();
     assert_eq!(set(&mut successor, "k", "newest").await, Ok(Written::Done));
     assert_fatal(set(&mut target, "k", "former").await, "another mirror");
@@ -154,7 +147,6 @@ async fn larder_ignores_them_too_and_may_lose_the_node_in_use() {
     let addresses = cluster.addresses();
     ask(addresses[0], "LARDER KEYS SPREAD");
     check_fencing(addresses[0]).await;
-    end_lease(addresses[0]);
     let mut target = claim(addresses[0], plain()).await.unwrap();
     cluster[0].kill();
     assert_eq!(set(&mut target, "k", "after").await, Ok(Written::Done));

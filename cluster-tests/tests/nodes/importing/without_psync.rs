@@ -42,8 +42,6 @@ fn notifications_are_followed_across_gaps_and_a_restart() {
     wait_for_number(&mut here, "EXISTS second", 0);
 
     drop(following);
-    // This spares the wait for the leases to expire.
-    run(&mut here, &["LARDER FOLLOWER WRITE", "DEL {larder:mirror}:lease", "CONFIG RESETSTAT"]);
     let following = in_step(source, node);
     (0..30).for_each(|number| write(&mut there, number));
     assert_ends(following.switch_over(), 0, "");
