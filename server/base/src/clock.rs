@@ -20,7 +20,7 @@ const NS_PER_TICK: u64 = 1_000_000 / TICKS_PER_MS;
 
 /// How far the wall clock may move against boot time before the next comparison with the other nodes: clocks show
 /// milliseconds, and drift a little in between.
-const UNJUDGED_MS: u64 = 10;
+pub const UNJUDGED_MS: u64 = 10;
 
 /// The result of the last comparison of the system's wall clock with those of the other nodes (`clock_skew`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub struct SkewCorrection {
     pub offset_ms: Option<u64>,
     /// Whether a majority of the clocks show that it is no later than that.
     pub is_confirmed: bool,
+    /// The time at which the node's time stands still, before it goes back to that offset.
+    pub frozen_ms: Option<UnixMs>,
 }
 
 impl SkewCorrection {
@@ -40,25 +42,32 @@ impl SkewCorrection {
 
     /// The node's time, if it is confirmed: only then may a partition's clock step back to it.
     pub fn confirmed_ms(self, boot_ns: u64) -> Option<UnixMs> {
-        self.offset_ms.filter(|_| self.is_confirmed).map(|offset_ms| offset_ms + boot_ns / 1_000_000)
+        self.offset_ms
+            .filter(|_| self.is_confirmed && self.frozen_ms.is_none())
+            .map(|offset_ms| offset_ms + boot_ns / 1_000_000)
     }
 
     /// One word, so that no thread sees the confirmation of another offset.
     fn to_bits(self) -> u64 {
-        self.offset_ms.map_or(NOT_COMPARED, |offset_ms| offset_ms << 1 | u64::from(self.is_confirmed))
+        match (self.frozen_ms, self.offset_ms) {
+            (Some(frozen_ms), _) => FROZEN | frozen_ms,
+            (None, Some(offset_ms)) => offset_ms << 1 | u64::from(self.is_confirmed),
+            (None, None) => NOT_COMPARED,
+        }
     }
 }
 
 #[inline(always)]
 fn bounded(system: Tick, boot_ns: u64, correction: u64) -> Tick {
-    if correction == NOT_COMPARED {
-        return system;
+    if correction >= FROZEN {
+        return if correction == NOT_COMPARED { system } else { tick_of(correction - FROZEN) };
     }
     let expected = (boot_ns / NS_PER_TICK).wrapping_add((correction >> 1).wrapping_mul(TICKS_PER_MS));
     let margin = UNJUDGED_MS * TICKS_PER_MS;
     system.min(expected.wrapping_add(margin)).max(expected.wrapping_sub(margin))
 }
 
+const FROZEN: u64 = 1 << 63;
 const NOT_COMPARED: u64 = u64::MAX;
 
 /// The last [`SkewCorrection`] of this process's clock.
@@ -94,8 +103,8 @@ fn system_tick() -> Tick {
 /// See [`SkewCorrection::confirmed_ms`].
 pub fn confirmed_ms() -> Option<UnixMs> {
     let bits = CORRECTION.load(Ordering::Relaxed);
-    let offset_ms = (bits != NOT_COMPARED).then_some(bits >> 1);
-    SkewCorrection { offset_ms, is_confirmed: bits & 1 == 1 }.confirmed_ms(boot_ns())
+    let offset_ms = (bits < FROZEN).then_some(bits >> 1);
+    SkewCorrection { offset_ms, is_confirmed: bits & 1 == 1, frozen_ms: None }.confirmed_ms(boot_ns())
 }
 
 /// Sets the skew correction of the wall clock.
@@ -164,7 +173,7 @@ mod tests {
     const AHEAD_MS: u64 = 1_700_000_000_000;
     const THEN: UnixMs = AHEAD_MS + BOOT_NS / 1_000_000;
 
-    const JUDGED: SkewCorrection = SkewCorrection { offset_ms: Some(AHEAD_MS), is_confirmed: false };
+    const JUDGED: SkewCorrection = SkewCorrection { offset_ms: Some(AHEAD_MS), is_confirmed: false, frozen_ms: None };
 
     #[test]
     fn a_step_is_not_followed_before_it_was_judged() {
@@ -183,5 +192,7 @@ mod tests {
         let confirmed = SkewCorrection { is_confirmed: true, ..JUDGED };
         assert_eq!(confirmed.confirmed_ms(BOOT_NS + 40_000_000), Some(THEN + 40));
         assert_eq!(confirmed.wall_ms(THEN, BOOT_NS), THEN);
+        let frozen = SkewCorrection { frozen_ms: Some(THEN + 60_000), ..confirmed };
+        assert_eq!((frozen.wall_ms(THEN, BOOT_NS), frozen.confirmed_ms(BOOT_NS)), (THEN + 60_000, None));
     }
 }

@@ -14,7 +14,7 @@
 use super::Member;
 use crate::rpc::service;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use larder_base::clock::{SkewCorrection, UnixMs};
+use larder_base::clock::{SkewCorrection, UNJUDGED_MS, UnixMs};
 use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
@@ -34,6 +34,9 @@ const AGREED_NS: u64 = 4_000_000_000;
 /// How long after the nodes' time has gone back it is confirmed. By then each node has read the others' clocks again,
 /// so that none takes over a partition and sets its clock ahead once more.
 const SETTLE_NS: u64 = 2_500_000_000;
+/// How long the node's time stands still before it goes back. Reads may have hidden keys that no log entry has seen
+/// expire yet; their removal meanwhile takes the partitions' clocks along.
+const FREEZE_NS: u64 = 400_000_000;
 /// How long a peer's reading is valid.
 const FRESH_NS: u64 = 5_000_000_000;
 /// After this time without an answer a peer counts as unreachable, even if it is connected.
@@ -65,6 +68,9 @@ pub struct Skew {
     agreed_since_ns: Option<u64>,
     /// Boot time at which this node or a peer last followed a later time than this node does now.
     later_ns: Option<u64>,
+    /// The last correction, and the boot time at which its freeze ends.
+    correction: SkewCorrection,
+    thaw_ns: u64,
     /// Whether this node's clock was compared with a peer's since it started.
     compared: bool,
 }
@@ -184,16 +190,23 @@ impl Skew {
         self.last = Some((system_ms, boot_ns));
         let is_fresh = |peer: &PeerClock| boot_ns.saturating_sub(peer.received_ns) < FRESH_NS;
         let fresh: Vec<PeerClock> = self.peers.values().copied().filter(is_fresh).collect();
-        let (before_ms, is_first) = (self.shift_ms, !self.compared);
+        // A member serves nothing before its first comparison.
+        let followed_ms = self.correction.offset_ms.filter(|_| self.compared || self.others == 0);
         self.compared |= !fresh.is_empty();
         self.shift_ms = if self.has_agreed(&fresh, boot_ns) { 0 } else { self.next_shift_ms(&fresh, step) };
         if planted(Bug::FastClockIsFollowed) {
             self.shift_ms = self.shift_ms.max(0);
         }
-        let has_gone_back = !is_first && step + self.shift_ms - before_ms < -SKEW_MS_MAX;
-        let is_confirmed = self.confirm(&fresh, has_gone_back, boot_ns);
-        let offset_ms = system_ms.saturating_add_signed(self.shift_ms).saturating_sub(boot_ns / 1_000_000);
-        SkewCorrection { offset_ms: Some(offset_ms), is_confirmed }
+        let boot_ms = boot_ns / 1_000_000;
+        let offset_ms = system_ms.saturating_add_signed(self.shift_ms).saturating_sub(boot_ms);
+        let left_ms = followed_ms.filter(|followed_ms| difference(*followed_ms, offset_ms) > SKEW_MS_MAX);
+        let is_confirmed = self.confirm(&fresh, left_ms.is_some(), boot_ns);
+        let mut frozen_ms = self.correction.frozen_ms.filter(|_| boot_ns < self.thaw_ns);
+        if let (None, Some(left_ms)) = (frozen_ms, left_ms) {
+            (frozen_ms, self.thaw_ns) = (Some(left_ms + boot_ms + UNJUDGED_MS + 1), boot_ns + FREEZE_NS);
+        }
+        self.correction = SkewCorrection { offset_ms: Some(offset_ms), is_confirmed, frozen_ms };
+        self.correction
     }
 
     fn majority(&self) -> usize {
@@ -318,11 +331,11 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     let mut last_shift_ms = 0i64;
     loop {
         let others: Vec<NodeNo> = member.metadata.state().nodes.keys().copied().filter(|no| *no != me).collect();
-        let shift_ms = {
+        let (shift_ms, is_frozen) = {
             let mut skew = member.skew.lock();
             skew.keep(&others);
             member.judge_clock(&mut skew);
-            skew.shift_ms
+            (skew.shift_ms, skew.correction.frozen_ms.is_some())
         };
         match shift_ms {
             _ if std::mem::replace(&mut last_shift_ms, shift_ms).signum() == shift_ms.signum() => {}
@@ -347,7 +360,7 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
         }
         if in_turn {
             let cut_off = member.update_cut_off();
-            if shift_ms < 0 {
+            if shift_ms < 0 && !is_frozen {
                 member.replicas.hand_over().await;
             } else if member.metadata.obstacle().is_some() {
                 // With a full disk the node does not learn of new replicas, and could not make them voters. If all

@@ -101,6 +101,17 @@ fn a_slow_clock_is_never_confirmed_while_a_third_node_is_down() {
 }
 
 #[test]
+fn time_stands_still_for_a_moment_before_it_goes_back() {
+    let mut alone = Skew::default();
+    alone.judge(NOON + 60_000, 0);
+    let mut time = |ms: u64| {
+        let correction = alone.judge(NOON + ms, ms * 1_000_000);
+        (correction.wall_ms(NOON + ms, ms * 1_000_000) - NOON, correction.confirmed_ms(0).is_some())
+    };
+    assert_eq!([50, 400, 450].map(&mut time), [(60_061, false), (60_061, false), (450, true)]);
+}
+
+#[test]
 fn a_short_jump_of_all_clocks_is_not_followed() {
     let mut nodes = Nodes::new(&[Some(0); 3]);
     nodes.errors = vec![Some(3600); 3];
