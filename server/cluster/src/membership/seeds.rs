@@ -45,11 +45,13 @@ pub(crate) fn literal(address: SocketAddr) -> HostPort {
     HostPort { host, port: address.port() }
 }
 
-/// The peer addresses of the other nodes that answer at a seed.
+/// The peer addresses of the other nodes that answer at a seed. A name with one address stays a name: the Helm chart's
+/// preStop hook looks for its pod's name in the status.
 pub(crate) async fn running(seed: &HostPort, listening: &Listening) -> Vec<HostPort> {
     let addresses = addresses(seed, listening).await.unwrap_or_default();
-    let found = join_all(addresses.into_iter().map(|address| timeout(TIMEOUT, find(seed, address, listening)))).await;
-    found.into_iter().flatten().flatten().map(|(peer, _)| peer).collect()
+    let found = join_all(addresses.iter().map(|address| timeout(TIMEOUT, find(seed, *address, listening)))).await;
+    let named = |peer: HostPort| if addresses.len() == 1 { HostPort { host: seed.host.clone(), ..peer } } else { peer };
+    found.into_iter().flatten().flatten().map(|(peer, _)| named(peer)).collect()
 }
 
 /// The peer addresses of the seeds, for a node that is a member already. Silent ones are left out.
