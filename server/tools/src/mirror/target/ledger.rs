@@ -84,10 +84,15 @@ impl Ledger {
         self.judge(reading) == Evidence::ForeignWrites && reading.calls.keys().all(|it| self.0.contains_key(it))
     }
 
+    /// Whether every process of the ledger has reported its calls.
+    pub fn is_covered_by(&self, reading: &Reading) -> bool {
+        self.0.keys().all(|process| reading.calls.contains_key(process))
+    }
+
     /// Compares the counters with the ledger. Only the sum over all processes matters, since Larder counts a script's
     /// calls at the node that runs it.
     pub fn judge(&self, reading: &Reading) -> Evidence {
-        let has_all = self.0.keys().all(|process| reading.calls.contains_key(process));
+        let has_all = self.is_covered_by(reading);
         match self.excess(reading).iter().map(|(_, excess)| excess).sum::<i64>() {
             _ if self.is_empty() || reading.counts_replication && !has_all => Evidence::Unknown,
             1.. => Evidence::ForeignWrites,

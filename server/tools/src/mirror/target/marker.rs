@@ -7,6 +7,10 @@ use larder_base::clock;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// Maximum downtime after which a mirror may resume although the target has counted fewer writes than its ledger, as
+/// it has if the last mirror was killed before it sent those that it had announced.
+const UNPROVEN_AGE_MAX: Duration = Duration::from_secs(60);
+
 /// The source, scope and flags with which a mirror claims its target.
 #[derive(Debug, Clone)]
 pub struct Claim {
@@ -81,8 +85,9 @@ impl Claim {
         // A source that has restarted since may have been down with the mirror.
         let has_restarted = found.renewed_ms > 0 && self.source_started_ms > Some(found.renewed_ms);
         let could_have_proof = !found.is_shared && !found.writes.is_empty();
-        // Counters that were lost while no mirror ran may have shown a client's writes, however short that time was.
-        let is_long = has_restarted && found.age() >= LONG_ABSENCE || could_have_proof;
+        // The counters of a process that is gone may have shown a client's writes, however short the time was.
+        let is_unproven = !found.writes.is_covered_by(reading) || found.age() >= UNPROVEN_AGE_MAX;
+        let is_long = has_restarted && found.age() >= LONG_ABSENCE || could_have_proof && is_unproven;
         found.objection(reading, is_long).or(found.is_in_use.then_some(Objection::Doubt))
     }
 
