@@ -1,6 +1,7 @@
 //! `larder export URL --follow` from the source's side: its changes, its failures and its permissions.
 
 mod large_values;
+mod shared_target;
 mod way_back;
 
 use cluster_tests::process::{

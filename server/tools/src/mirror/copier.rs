@@ -8,6 +8,7 @@ use super::backlog::{Backlog, NO_WRITE, UNKNOWN};
 use super::large::{Assembly, Lane};
 use super::scan::{Scan, differing};
 use super::sink::{ABSENCE_MIN, Contact, Definitions, Health, Sink};
+use super::touched::Withheld;
 use crate::endpoint::markers::LEASE_KEY;
 use crate::endpoint::model::{Error, Feed, Key, Position, Read, Result, Scope, Store};
 use larder_base::env::Env;
@@ -27,8 +28,8 @@ pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(50);
 const TROUBLE_NS: u64 = 2 * SECOND_NS;
 /// Interval from a scan or an audit to the next audit, which compares a sample of both sides' keys.
 const AUDIT_NS: u64 = 60 * SECOND_NS;
-/// Clocks differ, so an audit ignores what expires this soon.
-const SKEW_MS: u64 = 5000;
+/// Clocks differ, so a key that expires this soon is no suspect.
+pub(super) const SKEW_MS: u64 = 5000;
 
 const CROWDED: &str = "the target is full, so only protected keys are kept current: raise its maxmemory";
 
@@ -66,6 +67,8 @@ pub(super) struct State {
     is_urgent: bool,
     /// Keys that an audit has found to differ, and that the feed has not named since.
     suspects: BTreeSet<Key>,
+    /// The same of the keys that clients have touched at the target, each with the time of its comparison.
+    pub touched: BTreeMap<Key, u64>,
     pub refused: BTreeMap<Key, String>,
     refused_definitions: Vec<String>,
     /// When the last comparison of the definitions began.
@@ -180,6 +183,8 @@ impl Mirror {
             source,
             target,
             scan: None,
+            withheld: Withheld::default(),
+            touched: Vec::new(),
             audit: Audit::default(),
             definitions: None,
             ticked_ns: None,
@@ -208,7 +213,10 @@ impl Mirror {
                         period = POLL_PERIOD;
                         self.work.notify_one();
                     }
-                    changes.keys.iter().for_each(|key| _ = state.suspects.remove(key));
+                    for key in &changes.keys {
+                        state.suspects.remove(key);
+                        state.touched.remove(key);
+                    }
                     state.absence_ns = state.absence_ns.max(state.silence_ns(self.now_ns()));
                     state.backlog.add_changes(changes, &self.scope, begun_ns);
                     let is_stuck = state.silence_ns(begun_ns) > TROUBLE_NS;
@@ -273,6 +281,9 @@ pub(super) struct Copier<'a, S: Store, T: Sink> {
     pub source: &'a mut S,
     pub target: &'a mut T,
     scan: Option<(Scan<S, T>, u64)>,
+    pub withheld: Withheld,
+    /// Keys that clients have touched at the target, and that have yet to be compared.
+    pub touched: Vec<Key>,
     audit: Audit<S::Cursor, T::Cursor>,
     /// The definitions that the target was last given.
     definitions: Option<Definitions>,
@@ -285,7 +296,7 @@ pub(super) struct Copier<'a, S: Store, T: Sink> {
     pub shed_cursor: T::Cursor,
     /// As in [`Contact`], until the target has confirmed the mirror's claim.
     pub is_repairing: bool,
-    has_unexplained_change: bool,
+    pub has_unexplained_change: bool,
     advanced: Option<Advance>,
 }
 
@@ -327,6 +338,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             self.ticked_ns = Some(self.mirror.now_ns());
             ticked?;
         }
+        self.judge_touched().await?;
         let has_advanced = self.copy().await? | self.write_large().await? | self.scan().await?;
         self.shed().await?;
         for _ in 1..SOURCE_PAGES {
@@ -373,7 +385,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         }
     }
 
-    async fn renew(&mut self) -> Result<()> {
+    pub(super) async fn renew(&mut self) -> Result<()> {
         let (mirror, begun_ns, contact) = (self.mirror, self.mirror.now_ns(), self.contact());
         let health = self.target.keep_alive(contact).await?;
         (self.is_repairing, self.has_unexplained_change) = (false, false);
@@ -394,6 +406,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         self.renew().await?;
         check_echo(self.source).await?;
         self.advance_source(true).await?;
+        self.compare_touched().await?;
         let definitions =
             Definitions { libraries: self.source.libraries().await?, indexes: self.source.indexes().await? };
         if self.definitions.as_ref() != Some(&definitions) {
@@ -436,10 +449,10 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         (self.audit.at_ns, self.definitions) = (self.mirror.now_ns(), None);
         let mut keys = page(self.source, scope, &mut self.audit.source_cursor).await?;
         keys.extend(page(self.target, scope, &mut self.audit.target_cursor).await?);
-        let found = differing(&mut keys, self.source, self.target, env.unix_ms() + SKEW_MS).await?;
-        let State { suspects, backlog, refused, lane, .. } = &mut *state.lock();
-        let is_explained = |key: &Key| backlog.since(key).is_some() || lane.has(key) || refused.contains_key(key);
-        suspects.extend(found.keys.into_iter().filter(|key| !is_explained(key)));
+        let mut found = differing(&mut keys, self.source, self.target, env.unix_ms() + SKEW_MS).await?;
+        let mut state = state.lock();
+        found.keys.retain(|key| !state.is_waiting(key) && !state.refused.contains_key(key));
+        state.suspects.extend(found.keys);
         self.audit.at_ns = self.mirror.now_ns();
         Ok(())
     }
@@ -461,7 +474,33 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             (state.scans, state.definitions_ns) = (state.scans + 1, 0);
             (self.scan, self.definitions) = (Some((Scan::new(scope), since_ns)), None);
         }
+        if self.withheld.keys.is_empty() && !self.step_scan().await? {
+            return Ok(false);
+        }
+        if !self.withheld.keys.is_empty() && !self.is_untouched().await? {
+            return Ok(false);
+        }
         let Some((scan, since_ns)) = &mut self.scan else { return Ok(false) };
+        self.is_repairing |= self.withheld.are_at_target && !self.withheld.keys.is_empty();
+        let mut state = mirror.state.lock();
+        state.scanned += std::mem::take(&mut scan.visited);
+        for key in self.withheld.keys.drain(..) {
+            state.resting.remove(&key);
+            state.backlog.add_key(key, *since_ns);
+        }
+        if scan.is_done() {
+            state.backlog.finish(*since_ns);
+            if *since_ns == NO_WRITE || *since_ns == UNKNOWN {
+                self.audit.at_ns = mirror.now_ns();
+            }
+            self.scan = None;
+        }
+        Ok(true)
+    }
+
+    /// Lets the scan find its next keys, unless too many of its earlier ones wait. Returns whether it has.
+    async fn step_scan(&mut self) -> Result<bool> {
+        let (mirror, Some((scan, since_ns))) = (self.mirror, &mut self.scan) else { return Ok(false) };
         if !scan.is_at_target() && mirror.state.lock().backlog.count_of(*since_ns) > 4 * BATCH_KEYS {
             let mut state = mirror.state.lock();
             // A waiting scan may be that of a flush, which would make room at a full target.
@@ -473,21 +512,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             return Ok(false);
         }
         let is_at_target = scan.is_at_target();
-        let keys = scan.step(self.source, self.target).await?;
-        self.is_repairing |= is_at_target && !keys.is_empty();
-        let mut state = mirror.state.lock();
-        state.scanned += std::mem::take(&mut scan.visited);
-        for key in keys {
-            state.resting.remove(&key);
-            state.backlog.add_key(key, *since_ns);
-        }
-        if scan.is_done() {
-            state.backlog.finish(*since_ns);
-            if *since_ns == NO_WRITE || *since_ns == UNKNOWN {
-                self.audit.at_ns = mirror.now_ns();
-            }
-            self.scan = None;
-        }
+        self.withheld = Withheld::new(scan.step(self.source, self.target).await?, is_at_target);
         Ok(true)
     }
 }

@@ -15,4 +15,5 @@ pub mod notifications;
 mod scan;
 pub mod sink;
 pub mod target;
+mod touched;
 mod transfer;

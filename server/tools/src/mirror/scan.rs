@@ -75,6 +75,10 @@ pub struct Differences {
     pub large: Vec<Key>,
 }
 
+pub fn item(read: &Read) -> Option<&Item> {
+    if let Read::Present(item) = read { Some(item) } else { None }
+}
+
 /// Compares keys as of `now_ms`. Deferred ones stay in `keys`.
 pub async fn differing(
     keys: &mut Vec<Key>,
@@ -82,9 +86,6 @@ pub async fn differing(
     target: &mut impl Store,
     now_ms: u64,
 ) -> Result<Differences> {
-    fn item(read: &Read) -> Option<&Item> {
-        if let Read::Present(item) = read { Some(item) } else { None }
-    }
     let (mut found, equality) = (Differences::default(), Equality { tolerance: target.tolerance(), now_ms });
     if keys.is_empty() {
         return Ok(found);

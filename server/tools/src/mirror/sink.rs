@@ -43,6 +43,11 @@ pub trait Sink: Store {
         Ok(vec![None; updates.len()])
     }
 
+    /// The keys that clients may have written since the last call, if the store's counters cannot rule that out.
+    async fn touched(&mut self) -> Result<Vec<Key>> {
+        Ok(Vec::new())
+    }
+
     /// Renews the mirror lease, about once a second. Fails fatally if clients have written to the target, or may
     /// have moved there while the source was unreachable.
     async fn keep_alive(&mut self, source: Contact) -> Result<Health>;

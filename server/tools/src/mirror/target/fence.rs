@@ -6,6 +6,7 @@
 
 use super::counters::{count_writes, process_of};
 use super::marker::Marker;
+use super::tracking::Coverage;
 use crate::endpoint::Endpoint;
 use crate::endpoint::link::{Command, Reply, command, reply_of, text_of};
 use crate::endpoint::markers::{LEASE_KEY, MARKER_KEY, PART_PREFIX};
@@ -225,6 +226,9 @@ impl Fence {
         }
         if pipelines.iter().all(Vec::is_empty) {
             return Ok(Vec::new());
+        }
+        if let Some(coverage) = &mut self.marker.coverage {
+            coverage.extend(Coverage::after_write_at(clock::unix_ms()).until_ms);
         }
         let mut marker = self.marker.clone();
         if !self.is_sharded {

@@ -1,6 +1,7 @@
 //! The value of the marker key, and the rules by which a mirror may take a target.
 
-use super::ledger::{LONG_ABSENCE, Ledger, Objection, Reading};
+use super::ledger::{Evidence, LONG_ABSENCE, Ledger, Objection, Reading};
+use super::tracking::Coverage;
 use crate::endpoint::model::{Error, Identity, Key, Position, Result, Scope, Store};
 use crate::endpoint::{Cursor, Endpoint};
 use larder_base::clock;
@@ -39,6 +40,8 @@ pub struct Marker {
     pub writes: Ledger,
     /// Whether clients may use other keys of the target.
     pub is_shared: bool,
+    /// `None` if the counters show all writes of clients, so that nothing needs to be tracked.
+    pub coverage: Option<Coverage>,
     /// Whether a mirror has stopped because clients wrote, or may have written, to the target.
     pub is_in_use: bool,
     /// When the mirror lease was last renewed, and the time before which the target has all writes of the source.
@@ -89,6 +92,14 @@ impl Claim {
         let is_unproven = !found.writes.is_covered_by(reading) || found.age() >= UNPROVEN_AGE_MAX;
         let is_long = has_restarted && found.age() >= LONG_ABSENCE || could_have_proof && is_unproven;
         found.objection(reading, is_long).or(found.is_in_use.then_some(Objection::Doubt))
+    }
+
+    /// The coverage with which this mirror starts. The time since an earlier one's end is a gap, unless the counters
+    /// show that no client has written at all.
+    fn coverage(&self, found: Option<&Marker>, reading: &Reading) -> Coverage {
+        let Some(found) = found.filter(|_| !self.replace) else { return Coverage::after_write_at(clock::unix_ms()) };
+        let earlier = found.coverage.unwrap_or_else(|| Coverage::after_write_at(found.renewed_ms));
+        Coverage { has_gap: earlier.has_gap || found.writes.judge(reading) != Evidence::OnlyOwnWrites, ..earlier }
     }
 
     /// Checks, without writing, that the target may be claimed. Returns the marker that replaces `found`, without a
@@ -152,6 +163,7 @@ impl Claim {
             prefix,
             foreign_libraries,
             is_shared,
+            coverage: (is_shared || reading.calls.is_empty()).then(|| self.coverage(found, &reading)),
             is_protected_only: self.is_protected_only,
             writes: Ledger::new(reading),
             ..Marker::default()

@@ -9,6 +9,7 @@ mod marker;
 mod parts;
 mod payload;
 pub mod promotion;
+mod tracking;
 mod updates;
 mod writes;
 
@@ -17,11 +18,12 @@ use self::fence::Fence;
 use self::ledger::{LONG_ABSENCE, Ledger, Objection};
 use self::marker::{first_key, in_use};
 use self::payload::Dialect;
+use self::tracking::{TrackedCursor, Tracking};
 use super::sink::{ABSENCE_MIN, Contact, Definitions, Health, Sink, Written};
+use crate::endpoint::Endpoint;
 use crate::endpoint::link::command;
 use crate::endpoint::markers::{LEASE_KEY, MARKER_KEY};
 use crate::endpoint::model::{Base, Error, Item, Key, Read, Result, Scope, Store, Tolerance, Update};
-use crate::endpoint::{Cursor, Endpoint};
 use crate::indexes::Indexes;
 use crate::parts::Parts;
 use bytes::Bytes;
@@ -54,6 +56,7 @@ pub struct MirrorTarget {
     owes_reset: bool,
     counters: Counters,
     excess: Option<Excess>,
+    tracking: Tracking,
     /// Since when the source has been reachable again while the counters cannot rule out client writes.
     doubted: Option<Instant>,
     /// The rest of the large value that is being written.
@@ -75,6 +78,7 @@ impl MirrorTarget {
             owes_reset: false,
             counters: Counters::default(),
             excess: None,
+            tracking: Tracking::default(),
             doubted: None,
             parts: None,
             copied_indexes: Indexes::default(),
@@ -133,11 +137,12 @@ impl MirrorTarget {
         if !self.fence.is_held() || self.generation != Some(self.fence.endpoint.generation) {
             Box::pin(self.acquire()).await?;
         }
+        let has_gap = self.track().await?;
         if std::mem::take(&mut self.owes_reset) {
             self.copied_indexes = Indexes::default();
             return Err(Error::Reset(format!("{} has restarted, failed over or lost keys", self.reader)));
         }
-        Ok(())
+        if has_gap { Err(Error::Reset(format!("the connection to {} was interrupted", self.reader))) } else { Ok(()) }
     }
 
     async fn acquire(&mut self) -> Result<()> {
@@ -196,7 +201,7 @@ impl MirrorTarget {
         let waits = std::mem::take(&mut self.fence.has_run_script) || was_away || source.is_repairing;
         // Read through the writing connection, so that its node's counters are current, not from a background query.
         let reading = self.counters.read(&mut self.fence.endpoint, waits).await?;
-        let has_writers = match marker.is_shared || reading.calls.is_empty() {
+        let has_writers = match marker.coverage.is_some() || reading.calls.is_empty() {
             true => source.has_unexplained_change,
             false => marker.writes.proves_foreign_writes(&reading),
         };
@@ -275,16 +280,21 @@ impl MirrorTarget {
 }
 
 impl Store for MirrorTarget {
-    type Cursor = Cursor;
+    type Cursor = TrackedCursor;
 
-    async fn scan(&mut self, scope: &Scope, cursor: &mut Cursor) -> Result<(Vec<Key>, bool)> {
+    async fn scan(&mut self, scope: &Scope, cursor: &mut TrackedCursor) -> Result<(Vec<Key>, bool)> {
         self.hold().await?;
-        self.reader.scan(scope, cursor).await
+        self.scan_tracked(scope, cursor).await
     }
 
     async fn read(&mut self, keys: &[Key]) -> Result<Vec<Read>> {
         self.hold().await?;
+        self.sift_candidates().await?;
         self.reader.read(keys).await
+    }
+
+    async fn read_large(&mut self, key: &Key, follows: bool) -> Result<(Read, Option<Base>)> {
+        self.reader.read_large(key, follows).await
     }
 
     async fn has(&mut self, keys: &[Key]) -> Result<Vec<bool>> {
@@ -328,6 +338,11 @@ impl Sink for MirrorTarget {
         self.write_updates(updates).await
     }
 
+    async fn touched(&mut self) -> Result<Vec<Key>> {
+        self.hold().await?;
+        self.take_touched().await
+    }
+
     async fn keep_alive(&mut self, source: Contact) -> Result<Health> {
         self.hold().await?;
         let objection = self.judge_writes(source).await?;
@@ -345,7 +360,9 @@ impl Sink for MirrorTarget {
                 self.hold().await?;
                 return Err(Error::Transient(format!("{} was flushed", self.reader)));
             }
-            return Err(in_use(&self.reader, objection));
+            // A touched key may only have been read.
+            let is_tracked = self.fence.marker.coverage.is_some();
+            return Err(in_use(&self.reader, if is_tracked { Objection::Doubt } else { objection }));
         }
         // The counters may have come through a new session.
         self.hold().await?;
