@@ -54,6 +54,29 @@ fn no_scan_erases_a_write_at_a_shared_larder() {
 }
 
 #[test]
+fn messages_count_whatever_the_idle_time_and_are_read_while_the_source_is_down() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let mut cluster = Cluster::start(1, &[]);
+    let (source, target) = (cluster[0].address(), redis.address());
+    let mirror = start_beside_clients(source, target, &SELECTIONS[0]);
+    run(source, "HSET key:hash f v");
+    wait_reply(target, "EXISTS key:hash", &Value::Integer(1));
+    wait_idle(target, "key:hash", 5);
+    run(target, "CLIENT NO-TOUCH ON; HSET key:hash own 1");
+    run(source, "FLUSHALL");
+    assert_ends(mirror.wait_exit(), 1, "key:hash");
+
+    let _mirror = Mirror::start(source, target, &[&SELECTIONS[0][..], &["--replace"]].concat());
+    cluster[0].kill();
+    let name = "x".repeat(1 << 20);
+    (0..32).for_each(|number| _ = run(target, &format!("SET key:{number}{name} 1; DEL key:{number}{name}")));
+    wait_until("no messages wait at the target", TIMEOUT, || {
+        let clients = run(target, "CLIENT LIST").text();
+        (clients.matches(" omem=").count() == clients.matches(" omem=0 ").count()).then_some(()).ok_or(clients)
+    });
+}
+
+#[test]
 fn a_write_while_no_mirror_runs_stops_the_next_one() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);

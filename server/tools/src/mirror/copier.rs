@@ -314,7 +314,12 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         let mirror = self.mirror;
         self.audit.at_ns = mirror.now_ns();
         loop {
-            match self.round().await.map_err(|error| mirror.survive(error)) {
+            let advanced = self.round().await;
+            if let Err(Error::Reset(_)) = advanced {
+                // What the scan has found is out of date, and clients may have written since.
+                self.restart_scan();
+            }
+            match advanced.map_err(|error| mirror.survive(error)) {
                 Ok(has_advanced) => {
                     mirror.state.lock().copy_trouble.take_if(|(_, at_ns)| *at_ns + TROUBLE_NS < mirror.now_ns());
                     if !has_advanced {
@@ -498,16 +503,24 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         Ok(true)
     }
 
+    /// Replaces the scan that is under way by one of all keys.
+    fn restart_scan(&mut self) {
+        if let Some((_, since_ns)) = self.scan.take() {
+            let mut state = self.mirror.state.lock();
+            state.backlog.add_scan(self.mirror.scope.clone(), since_ns);
+            state.backlog.finish(since_ns);
+            self.withheld = Withheld::default();
+        }
+    }
+
     /// Lets the scan find its next keys, unless too many of its earlier ones wait. Returns whether it has.
     async fn step_scan(&mut self) -> Result<bool> {
         let (mirror, Some((scan, since_ns))) = (self.mirror, &mut self.scan) else { return Ok(false) };
         if !scan.is_at_target() && mirror.state.lock().backlog.count_of(*since_ns) > 4 * BATCH_KEYS {
-            let mut state = mirror.state.lock();
             // A waiting scan may be that of a flush, which would make room at a full target.
-            if state.copy_trouble.is_some() && state.backlog.has_scans() {
-                state.backlog.add_scan(mirror.scope.clone(), *since_ns);
-                state.backlog.finish(*since_ns);
-                self.scan = None;
+            let is_stuck = |state: &State| state.copy_trouble.is_some() && state.backlog.has_scans();
+            if is_stuck(&mirror.state.lock()) {
+                self.restart_scan();
             }
             return Ok(false);
         }

@@ -345,6 +345,7 @@ impl Sink for MirrorTarget {
 
     async fn keep_alive(&mut self, source: Contact) -> Result<Health> {
         self.hold().await?;
+        self.hear().await?;
         let objection = self.judge_writes(source).await?;
         // A server that has not answered may yet show that nobody has written.
         let is_pending = objection == Some(Objection::Doubt) && source.silence < ABSENCE_MIN;

@@ -40,16 +40,19 @@ impl Coverage {
 
 #[derive(Default)]
 pub struct Tracking {
-    /// The writer's session and generation, and for each primary the connection that gets its invalidation messages.
-    session: Option<(u64, u64)>,
+    /// The writer's session, and for each primary the connection that gets its invalidation messages.
+    session: Option<u64>,
     listeners: Vec<Connection>,
-    /// How often tracking has been started. A scan closes a gap only if it has begun since.
+    /// How often tracking has been started, and that count when the last complete scan began.
     starts: u64,
-    /// When the listeners were last read.
+    scanned: u64,
+    /// When the listeners were last read, and when the touched keys were last taken.
     heard_ms: u64,
-    /// Keys that count as touched if their idle time ends after the time beside them.
-    candidates: Vec<(Key, u64)>,
-    touched: Vec<Key>,
+    taken_ms: u64,
+    names: BTreeSet<Bytes>,
+    /// Keys that count as touched if they exist, unless they have been idle since the time beside them.
+    candidates: Vec<(Key, Option<u64>)>,
+    touched: BTreeSet<Key>,
 }
 
 #[derive(Default)]
@@ -84,15 +87,14 @@ async fn listen(mut server: Server, run_id: Option<String>) -> Result<Option<(Co
 impl MirrorTarget {
     /// Starts tracking for the writer's session, if the target needs it. Returns whether that has left a gap to scan.
     pub(super) async fn track(&mut self) -> Result<bool> {
-        let session = (self.fence.endpoint.sessions, self.fence.endpoint.generation);
+        let session = self.fence.endpoint.sessions;
         if self.fence.marker.coverage.is_none() || self.tracking.session == Some(session) {
             return Ok(false);
         }
         self.tracking.listeners = Box::pin(self.start_tracking()).await?;
         self.tracking.starts += 1;
         self.tracking.heard_ms = clock::unix_ms();
-        // A server that has restarted has served no client meanwhile, and has lost its idle times.
-        let was_interrupted = self.tracking.session.replace(session).is_some_and(|last| last.1 == session.1);
+        let was_interrupted = self.tracking.session.replace(session).is_some();
         if let Some(coverage) = &mut self.fence.marker.coverage {
             coverage.has_gap |= was_interrupted || self.tracking.listeners.is_empty();
         }
@@ -122,9 +124,12 @@ impl MirrorTarget {
     pub(super) async fn scan_tracked(&mut self, scope: &Scope, cursor: &mut TrackedCursor) -> Result<(Vec<Key>, bool)> {
         let begun = *cursor.begun.get_or_insert(self.tracking.starts);
         let (keys, more) = self.reader.scan(scope, &mut cursor.position).await?;
+        let is_complete = !more && *scope == self.claim.scope && begun == self.tracking.starts;
+        if is_complete {
+            self.tracking.scanned = begun;
+        }
         if let Some(coverage) = self.fence.marker.coverage.as_mut().filter(|coverage| coverage.has_gap) {
-            self.tracking.candidates.extend(keys.iter().map(|key| (key.clone(), coverage.until_ms)));
-            let is_complete = !more && *scope == self.claim.scope && begun == self.tracking.starts;
+            self.tracking.candidates.extend(keys.iter().map(|key| (key.clone(), Some(coverage.until_ms))));
             if is_complete && !self.tracking.listeners.is_empty() {
                 *coverage = Coverage::after_write_at(clock::unix_ms());
             }
@@ -144,36 +149,48 @@ impl MirrorTarget {
         let replies = self.reader.pipeline(&Vec::from_iter(questions)).await?;
         touched.extend(candidates.drain(..).zip(replies).filter_map(|((key, since_ms), reply)| match reply {
             Ok(Value::Null) => None,
-            Ok(Value::Integer(idle)) if now_ms.saturating_sub(idle.unsigned_abs() * 1000) <= since_ms => None,
+            Ok(Value::Integer(idle)) if Some(now_ms.saturating_sub(idle.unsigned_abs() * 1000)) <= since_ms => None,
             _ => Some(key),
         }));
         Ok(())
     }
 
+    /// Reads the listeners. That must go on while the source is down, or their messages would fill the target's memory.
+    pub(super) async fn hear(&mut self) -> Result<()> {
+        let (now_ms, tracking) = (clock::unix_ms(), &mut self.tracking);
+        for (listener, server) in tracking.listeners.iter_mut().zip(self.fence.endpoint.servers()) {
+            // The reply follows the messages about earlier writes.
+            if let Err(error) = listener.call(&[b"PING"]).await {
+                self.fence.endpoint.close();
+                return Err(lost(&server, &error));
+            }
+            while let Some(message) = listener.take_push() {
+                let keys = message.as_slice().and_then(|parts| parts.get(1)?.as_slice()).unwrap_or_default();
+                tracking.names.extend(keys.iter().filter_map(Value::as_bytes).cloned());
+            }
+        }
+        if !tracking.names.is_empty() {
+            let scope = &self.claim.scope;
+            let databases = BTreeSet::from_iter(self.reader.used_databases(scope).await?.into_iter().map(|it| it.1));
+            // Until a scan has ended, many keys differ anyway, and a namesake in another database must not stop the
+            // mirror. Later no idle time is trusted, since Redis does not update it while it saves.
+            let since_ms = (tracking.scanned != tracking.starts).then(|| tracking.heard_ms - IDLE_ERROR_MS);
+            let names = std::mem::take(&mut tracking.names);
+            let keys = names.iter().flat_map(|name| databases.iter().map(|database| Key::new(*database, name)));
+            tracking.candidates.extend(keys.filter(|key| scope.contains(key)).map(|key| (key, since_ms)));
+        }
+        tracking.heard_ms = now_ms;
+        self.sift_candidates().await
+    }
+
     /// The keys that have been touched since the last call.
     pub(super) async fn take_touched(&mut self) -> Result<Vec<Key>> {
-        let (now_ms, scope, mut names) = (clock::unix_ms(), self.claim.scope.clone(), BTreeSet::<Bytes>::new());
-        if !self.tracking.listeners.is_empty() {
-            let databases = self.reader.used_databases(&scope).await?.into_iter().map(|(_, database)| database);
-            let databases = BTreeSet::from_iter(databases);
-            for (listener, server) in self.tracking.listeners.iter_mut().zip(self.fence.endpoint.servers()) {
-                // The reply follows the messages about all earlier writes.
-                if let Err(error) = listener.call(&[b"PING"]).await {
-                    self.fence.endpoint.close();
-                    return Err(lost(&server, &error));
-                }
-                while let Some(message) = listener.take_push() {
-                    let keys = message.as_slice().and_then(|parts| parts.get(1)?.as_slice()).unwrap_or_default();
-                    names.extend(keys.iter().filter_map(Value::as_bytes).cloned());
-                }
-            }
-            let since_ms = std::mem::replace(&mut self.tracking.heard_ms, now_ms) - IDLE_ERROR_MS;
-            let keys = names.iter().flat_map(|name| databases.iter().map(|database| Key::new(*database, name)));
-            self.tracking.candidates.extend(keys.filter(|key| scope.contains(key)).map(|key| (key, since_ms)));
-            // The keys of this call are not compared yet.
-            self.fence.marker.coverage.iter_mut().for_each(|coverage| coverage.extend(since_ms));
+        self.hear().await?;
+        // The keys of this call are not compared yet.
+        let compared_ms = std::mem::replace(&mut self.tracking.taken_ms, self.tracking.heard_ms);
+        if let Some(coverage) = &mut self.fence.marker.coverage {
+            coverage.extend(compared_ms.saturating_sub(IDLE_ERROR_MS));
         }
-        self.sift_candidates().await?;
-        Ok(std::mem::take(&mut self.tracking.touched))
+        Ok(Vec::from_iter(std::mem::take(&mut self.tracking.touched)))
     }
 }
