@@ -5,7 +5,7 @@
 use super::Member;
 use crate::rpc::service;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::NodeState;
 use larder_metadata::{LeaseChange, LeaseState, MetadataCommand, MetadataState, NodeLease, NodeRecord};
@@ -28,6 +28,9 @@ const REPORT_NS: u64 = 500_000_000;
 /// holds locks here may wait for a second in the lock queue of each further partition.
 const DRAIN_LOCKS_NS: u64 = 5_000_000_000;
 const LOCK_POLL: Duration = Duration::from_millis(1);
+/// How long the node then stays to refuse requests. Coordinators send a COMMIT without a probe for 100 ms after a
+/// partition's last step. One that is cut off by the exit would leave its locks elsewhere until this node is back.
+const LINGER: Duration = Duration::from_millis(300);
 const GRANTORS_MIN: usize = 2;
 /// The end of a lease needs reports from a majority of its grantors. So up to this many, all other nodes are.
 const GRANTORS_MAX: usize = 16;
@@ -184,7 +187,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             return tracing::warn!("a transaction or script is unfinished: tag invalidations wait for this node");
         }
         let stopped = self.metadata.propose(MetadataCommand::Stopped { node: self.me });
-        self.env.timeout(Duration::from_nanos(REPORT_NS), stopped).await;
+        join(self.env.timeout(Duration::from_nanos(REPORT_NS), stopped), (self.env.sleep)(LINGER)).await;
     }
 
     /// Whether a transaction holds a lock in a partition here, or offloaded work hides that.
