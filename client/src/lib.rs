@@ -77,7 +77,7 @@ pub use larder::{Batch, Caching, Call, Event, Larder, Message, Messages, Scan, S
 pub use larder_protocol::ProtocolVersion;
 pub use near::{NearCache, NearFigures};
 pub use options::Options;
-pub use tls::{Tls, crypto_provider};
+pub use tls::{Tls, crypto_provider, trusted_certificates};
 pub use topology::{SlotRange, Topology};
 pub use url::Url;
 pub use value::Value;

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, SupportedCipherSuite};
+use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore, SupportedCipherSuite};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
@@ -44,17 +45,7 @@ impl Tls {
     /// # Errors
     /// If a file is missing or invalid. The message names the file.
     pub fn new(authorities: Option<&Path>, own: Option<(&Path, &Path)>) -> Result<Self, Error> {
-        let roots = match authorities {
-            Some(path) => read_authorities(path)?,
-            None => {
-                let mut roots = RootCertStore::empty();
-                if roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs).0 == 0 {
-                    return Err(Error::Invalid("this machine has no list of certificate authorities: name one".into()));
-                }
-                roots
-            }
-        };
-        Ok(Self(Arc::new(config(Arc::new(roots), own)?)))
+        Self::with_verifier(crypto_provider(), web_verifier(authorities)?, own)
     }
 
     /// Like [`Tls::new`], without host name verification, for servers whose certificates lack the name or address used
@@ -64,12 +55,37 @@ impl Tls {
     /// # Errors
     /// As for [`Tls::new`].
     pub fn with_any_name(authorities: &Path, own: Option<(&Path, &Path)>) -> Result<Self, Error> {
-        let roots = Arc::new(read_authorities(authorities)?);
-        let mut config = config(Arc::clone(&roots), own)?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(config.crypto_provider())).build();
-        let verifier = AnyName::new(verifier.map_err(|error| about(authorities, error))?);
-        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        Self::with_verifier(crypto_provider(), Arc::new(AnyName::new(web_verifier(Some(authorities))?)), own)
+    }
+
+    /// Like [`Tls::new`], with other cryptography, and other rules for the server's certificate.
+    ///
+    /// # Errors
+    /// As for [`Tls::new`].
+    pub fn with_verifier(
+        provider: Arc<CryptoProvider>,
+        verifier: Arc<dyn ServerCertVerifier>,
+        own: Option<(&Path, &Path)>,
+    ) -> Result<Self, Error> {
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let builder = builder.map_err(|error| Error::Invalid(error.to_string()))?;
+        let mut config = identify(builder.dangerous().with_custom_certificate_verifier(verifier), own)?;
+        // A resumed session would not notice that the server's certificate has expired.
+        config.resumption = Resumption::disabled();
         Ok(Self(Arc::new(config)))
+    }
+}
+
+/// The certificates in the PEM file `authorities`, or else the system's root certificates.
+///
+/// # Errors
+/// If there are none, or the file is invalid. The message names the file.
+pub fn trusted_certificates(authorities: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, Error> {
+    match authorities.map_or_else(|| Ok(rustls_native_certs::load_native_certs().certs), certificates)? {
+        none if none.is_empty() => {
+            Err(Error::Invalid("this machine has no list of certificate authorities: name one".into()))
+        }
+        all => Ok(all),
     }
 }
 
@@ -92,9 +108,10 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups, cipher_suites, ..provider })
 }
 
-fn config(roots: Arc<RootCertStore>, own: Option<(&Path, &Path)>) -> Result<ClientConfig, Error> {
-    let builder = ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| Error::Invalid(error.to_string()))?.with_root_certificates(roots);
+fn identify(
+    builder: ConfigBuilder<ClientConfig, WantsClientCert>,
+    own: Option<(&Path, &Path)>,
+) -> Result<ClientConfig, Error> {
     let Some((certificate, key_path)) = own else { return Ok(builder.with_no_client_auth()) };
     let key = PrivateKeyDer::from_pem_file(key_path).map_err(|error| match error {
         pem::Error::NoItemsFound => about(key_path, "there is no private key in it, or it has a passphrase"),
@@ -108,12 +125,16 @@ fn config(roots: Arc<RootCertStore>, own: Option<(&Path, &Path)>) -> Result<Clie
     })
 }
 
-fn read_authorities(path: &Path) -> Result<RootCertStore, Error> {
+fn web_verifier(authorities: Option<&Path>) -> Result<Arc<WebPkiServerVerifier>, Error> {
     let mut roots = RootCertStore::empty();
-    for authority in certificates(path)? {
-        roots.add(authority).map_err(|error| about(path, error))?;
+    for authority in trusted_certificates(authorities)? {
+        // A system's list may have certificates that rustls cannot read.
+        if let (Err(error), Some(path)) = (roots.add(authority), authorities) {
+            return Err(about(path, error));
+        }
     }
-    Ok(roots)
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build();
+    verifier.map_err(|error| Error::Invalid(error.to_string()))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
@@ -169,6 +190,7 @@ impl Socket {
                 Some(rustls::Error::InvalidMessage(_)) => {
                     io::Error::new(io::ErrorKind::InvalidData, "it speaks no TLS at this port")
                 }
+                Some(rustls::Error::General(reason)) => io::Error::new(io::ErrorKind::InvalidData, reason.clone()),
                 // One side rejected the other's certificate, so a retry cannot help.
                 Some(_) => io::Error::new(io::ErrorKind::InvalidData, error),
                 _ => error,

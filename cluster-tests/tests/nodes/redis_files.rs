@@ -135,7 +135,8 @@ fn a_node_without_a_client_port_keeps_its_http_port_protected() {
 
 #[test]
 fn nodes_without_a_secret_join_by_the_password_in_the_line_of_default() {
-    let cluster = Cluster::start(2, &["--user default on >pw ~* &* +@all"]);
+    let cluster =
+        Cluster::start_with_password(vec![NodeSite::default(); 2], &["--user default on >pw ~* &* +@all"], "pw");
     let mut client = cluster[1].connect_to_cluster_port().unwrap();
     assert!(ask(&mut client, "GET k").starts_with("NOAUTH"));
     assert_eq!(ask(&mut client, "AUTH pw"), "OK");

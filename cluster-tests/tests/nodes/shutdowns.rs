@@ -45,6 +45,20 @@ fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn readiness_reaches_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt;
+    let name = format!("larder-test-{}", std::process::id());
+    let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).unwrap();
+    let (systemd, mut message) = (UnixDatagram::bind_addr(&address).unwrap(), [0; 256]);
+    systemd.set_read_timeout(Some(LIMIT)).unwrap();
+    let launcher = vec!["env".to_owned(), format!("NOTIFY_SOCKET=@{name}")];
+    let _cluster = Cluster::start_at(vec![NodeSite { launcher, ..NodeSite::default() }], &[]);
+    systemd.recv(&mut message).unwrap();
+    assert!(message.starts_with(b"READY=1\n"), "{message:?}");
+}
+
+#[test]
 fn a_node_that_stays_gives_its_permit_back() {
     let cluster = Cluster::start(3, &["--shutdown-delay", "60", "--shutdown-grace", "600"]);
     for node in 0..2 {

@@ -1,5 +1,9 @@
 //! TLS between nodes, and on all ports.
 
+mod by_default;
+mod clients;
+mod tools;
+
 use cluster_tests::process::{
     Authority, Client, Cluster, Load, Node, NodeOptions, Report, View, run_larder, security, wait_until,
 };
@@ -28,6 +32,22 @@ fn flags(directory: &Path, wanted: &str) -> Vec<String> {
     let files = [("--tls-cert-file", "node.pem"), ("--tls-key-file", "node.key"), ("--tls-ca-cert-file", "ca.pem")];
     let files = files.into_iter().flat_map(|(flag, name)| [flag.to_owned(), path(name)]);
     files.chain(["--tls-cluster".to_owned(), wanted.to_owned()]).collect()
+}
+
+fn words(flags: &[String]) -> Vec<&str> {
+    flags.iter().map(String::as_str).collect()
+}
+
+/// Starts a node that must refuse to, and returns its log.
+fn refusal(directory: &Path, name: &str, flags: &[&str]) -> String {
+    let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    failure(&mut Node::start(name, directory, NodeOptions { flags, ..NodeOptions::default() }))
+}
+
+fn failure(node: &mut Node) -> String {
+    let (status, _) = wait_until("the node ends", LIMIT, || node.try_wait().ok_or("it runs"));
+    assert!(!status.success(), "{}", node.log());
+    node.log()
 }
 
 /// Requests a page over HTTPS.
@@ -83,9 +103,9 @@ fn nodes_change_to_tls_one_by_one() {
 
     // So do the clients: that of operators, and the library with all nodes.
     let [authority, certificate, key] = ["ca.pem", "node.pem", "node.key"].map(|name| directory.path().join(name));
-    let address = cluster[0].address().to_string();
+    let (address, port) = (cluster[0].address().to_string(), cluster[0].ports().client.to_string());
     let files = [&authority, &certificate, &key].map(|path| path.to_str().unwrap());
-    let command = ["status", "--node", &address, "--cacert", files[0], "--cert", files[1], "--key", files[2]];
+    let command = ["status", "--port", &port, "--cacert", files[0], "--cert", files[1], "--key", files[2]];
     wait_until("the cluster is healthy", LIMIT, || match run_larder(&command).unwrap() {
         output if output.status.success() => Ok(()),
         output => Err(format!("{output:?}")),

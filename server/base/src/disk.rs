@@ -7,17 +7,18 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Replaces a small file atomically and durably. It keeps its permissions; a new one is private, since it may hold
-/// passwords.
+/// Replaces a small file atomically and durably. It may hold passwords, so it keeps only the permissions of its owner
+/// and group, and a new one is private.
 ///
 /// # Errors
 /// On an I/O error. The file is then whole, in its old or its new state.
 pub fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     let mut temporary = tempfile::Builder::new().suffix(".tmp").tempfile_in(directory_of(path))?;
     if let Ok(old) = fs::metadata(path) {
-        temporary.as_file().set_permissions(old.permissions())?;
+        temporary.as_file().set_permissions(fs::Permissions::from_mode(old.permissions().mode() & 0o770))?;
     }
     temporary.as_file_mut().write_all(contents)?;
     rename_durably(temporary.path(), path)?;
@@ -62,16 +63,15 @@ pub fn free_bytes(path: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_replaced_file_keeps_its_permissions_and_a_failure_leaves_nothing_behind() {
+    fn a_replaced_file_is_closed_to_others_and_a_failure_leaves_nothing_behind() {
         let directory = tempfile::tempdir().unwrap();
         let (path, in_the_way) = (directory.path().join("file"), directory.path().join("directory"));
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         replace_file(&path, b"old").unwrap();
         assert_eq!(mode(), 0o600);
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         replace_file(&path, b"new").unwrap();
         assert_eq!((mode(), fs::read(&path).unwrap()), (0o640, b"new".to_vec()));
         fs::create_dir(&in_the_way).unwrap();

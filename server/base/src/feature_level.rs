@@ -166,6 +166,11 @@ impl FeatureLevel {
     pub const FOLLOWER_LEASE: Self = Self(6);
     /// A partition's clock steps back to the wall clock, and a key that has expired migrates as such.
     pub const CLOCK_STEPS: Self = Self(6);
+    /// The metadata group records that the members reach each other over TLS, and plaintext is then refused.
+    pub const RECORDED_TLS: Self = Self(6);
+    /// A node for TLS only refuses plaintext from its own machine, the dashboard's data needs a login if clients do,
+    /// and only a `default` user with all rights admits a node.
+    pub const GUARDED_PORTS: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

@@ -42,6 +42,9 @@ pub enum ClusterError {
     /// The files of Redis that a founding node has found cannot be loaded.
     #[error("{0}")]
     FirstLoad(String),
+    /// The node's certificate does not allow for the TLS that is required between nodes.
+    #[error("{0}")]
+    Tls(String),
     /// The system gives no random numbers.
     #[error("no random numbers: {0}")]
     Random(std::io::Error),

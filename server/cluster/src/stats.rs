@@ -43,6 +43,17 @@ pub struct PeerStats {
     pub report: NodeReport,
     #[serde(default, skip_serializing_if = "LoadReport::is_idle")]
     pub load_report: LoadReport,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link_security: Option<LinkSecurity>,
+}
+
+/// What a node reports of its links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkSecurity {
+    /// Whether it has a certificate and no `tls-cluster`.
+    pub follows_record: bool,
+    /// Whether it dials over TLS, and has such a link to every other member.
+    pub is_encrypted: bool,
 }
 
 impl PeerStats {

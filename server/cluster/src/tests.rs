@@ -43,7 +43,7 @@ async fn start(dir: &Path, join: &[HostPort]) -> Arc<ClusterNode> {
         initial_settings: Default::default(),
         before_founding: None,
         machine_bytes: 0,
-        certificates: None,
+        tls: Default::default(),
         log: None,
         cores: vec![Handle::current()],
     };

@@ -19,20 +19,38 @@ impl Settings {
             "pipeline-order" => "queues",
             "cluster-discovery" => self.default_discovery(),
             "sentinel-replica-role" => self.default_replica_role(),
+            "tls-cluster" => self.default_peer_tls(),
             _ => SETTINGS[index].default,
         }
     }
 
     /// A node that does not know the level yet shows no slots either: a client that probes it would keep to its answer.
     fn default_discovery(&self) -> &'static str {
-        let is_upgrading = (FeatureLevel::FIRST..FeatureLevel::STANDALONE_CLIENT_PORT).contains(&self.live().level());
-        if is_upgrading { "yes" } else { "sentinel" }
+        if self.awaits_level(FeatureLevel::STANDALONE_CLIENT_PORT) { "yes" } else { "sentinel" }
     }
 
     /// Without Sentinel clients, a client behind a load balancer might refuse to write to a replica.
     fn default_replica_role(&self) -> &'static str {
         let has_port = self.number(setting!("sentinel-port")) != 0;
         if has_port && self.live().level() >= FeatureLevel::STANDALONE_CLIENT_PORT { "slave" } else { "master" }
+    }
+
+    fn default_peer_tls(&self) -> &'static str {
+        match self.text(setting!("tls-cert-file")) {
+            None => "no",
+            Some(_) if self.live().has_tls_record.load(Ordering::Relaxed) => "yes",
+            Some(_) => "optional",
+        }
+    }
+
+    /// Applies the cluster's record of whether its members have reached each other over TLS.
+    pub fn adopt_tls_record(&self, is_recorded: bool) {
+        self.live().has_tls_record.store(is_recorded, Ordering::Relaxed);
+    }
+
+    /// Whether a change that comes with `level` waits for the end of an upgrade. At an unknown level it does not.
+    pub fn awaits_level(&self, level: FeatureLevel) -> bool {
+        (FeatureLevel::FIRST..level).contains(&self.live().level())
     }
 
     fn default_policy(&self) -> &'static str {

@@ -100,6 +100,7 @@ pub struct Live {
     pub(super) stores_notifications: AtomicBool,
     pub(super) tracked_keys_max: AtomicU64,
     pub(super) has_password: AtomicBool,
+    pub(super) has_tls_record: AtomicBool,
     pub(super) pipeline_order: AtomicU8,
     pub(super) follower_reads: AtomicBool,
 }

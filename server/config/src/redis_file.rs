@@ -99,7 +99,7 @@ impl Directives {
     fn finish(&mut self) -> Result<(), ConfigFileError> {
         let password = self.find("requirepass").map_or("", |at| &self.list[at].text);
         self.users.iter_mut().for_each(|user| user.classify(password));
-        self.translate_ports()
+        self.check_ports()
     }
 
     fn add(&mut self, path: &Path, text: &str, depth: usize) -> Result<(), ConfigFileError> {
@@ -167,20 +167,15 @@ impl Directives {
         self.list.iter().position(|directive| directive.name == name)
     }
 
-    /// In Redis, `port 0` leaves only the TLS port and the Unix socket open. Here every port accepts TLS, and
-    /// `tls-required` refuses plaintext.
-    fn translate_ports(&mut self) -> Result<(), ConfigFileError> {
+    /// In Redis, `port 0` leaves only the TLS port and the Unix socket open, and picks no port.
+    fn check_ports(&self) -> Result<(), ConfigFileError> {
         let Some(port) = self.find("port").filter(|&port| self.list[port].text == "0") else { return Ok(()) };
-        let secure = self.find("tls-port").filter(|&secure| self.list[secure].text != "0");
-        if secure.is_none() && self.find("unixsocket").is_some_and(|socket| !self.list[socket].text.is_empty()) {
+        let has = |name, none| self.find(name).is_some_and(|at| self.list[at].text != none);
+        if has("tls-port", "0") || has("unixsocket", "") {
             return Ok(());
         }
         let reason = "0 leaves clients no way to connect: set unixsocket or tls-port in this file";
-        let secure = secure.ok_or_else(|| invalid(&self.list[port].place, "port", reason))?;
-        self.list[port].text = self.list[secure].text.clone();
-        self.list[secure].name = "tls-required".to_owned();
-        self.list[secure].text = "yes".to_owned();
-        Ok(())
+        Err(invalid(&self.list[port].place, "port", reason))
     }
 }
 

@@ -163,16 +163,26 @@ impl Settings {
         self.flags.iter().any(|(flag, _)| flag == name)
     }
 
-    /// As in Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
-    /// plaintext.
-    fn close_plain_port(&mut self) {
-        let values = self.values.get_mut();
-        let [port, secure, required] = [setting!("port"), setting!("tls-port"), setting!("tls-required")];
-        let has_secure = values[secure.index()].as_ref().is_some_and(|port| port != "0");
-        if has_secure && values[port.index()].as_deref() == Some("0") {
-            values[port.index()] = values[secure.index()].take();
-            values[required.index()].get_or_insert_with(|| "yes".to_owned());
+    /// As in Redis, `port 0` leaves only the TLS port open. It becomes the client port, from which the others follow.
+    fn close_plain_port(&self) {
+        if let Some(port) = self.sole_tls_port() {
+            self.record_actual(setting!("port"), &port);
+            self.record_actual(setting!("tls-port"), "0");
+            if !self.is_given(setting!("tls-required")) {
+                self.record_actual(setting!("tls-required"), "yes");
+            }
         }
+    }
+
+    fn sole_tls_port(&self) -> Option<String> {
+        let values = self.values.read();
+        let [port, secure] = [setting!("port"), setting!("tls-port")].map(|name| values[name.index()].as_deref());
+        secure.filter(|secure| *secure != "0" && port == Some("0")).map(str::to_owned)
+    }
+
+    /// Whether `port 0` with a `tls-port` asks that all clients use TLS, even those on this machine.
+    pub fn is_tls_only(&self) -> bool {
+        self.sole_tls_port().is_some() && self.get(setting!("tls-required")) == "yes"
     }
 
     /// Settings of a file that holds `text`.
@@ -320,7 +330,8 @@ impl Settings {
 
     /// Whether the system picked this port.
     pub fn was_picked(&self, name: SettingName) -> bool {
-        let may_be_picked = !self.is_socket_only() || name == setting!("http-port");
+        let may_be_picked = (!self.is_socket_only() || name == setting!("http-port"))
+            && (name != setting!("port") || self.sole_tls_port().is_none());
         may_be_picked && self.values.read()[name.index()].as_deref() == Some("0")
     }
 

@@ -125,6 +125,19 @@ fn port_0_leaves_clients_the_port_for_tls() {
 }
 
 #[test]
+fn a_rewritten_file_still_asks_for_tls_only() {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, text) in [("larder.toml", "port = 0\ntls-port = 7001\n"), ("redis.conf", "port 0\ntls-port 7001\n")] {
+        let path = directory.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        let settings = Settings::load(Some(&path), &[]).unwrap();
+        settings.rewrite().unwrap();
+        assert!(settings.load_again().unwrap().is_tls_only() && !settings.was_picked(setting!("port")), "{name}");
+        assert!(!Settings::load(Some(&path), &pairs(&[("port", "7000")])).unwrap().is_tls_only(), "{name}");
+    }
+}
+
+#[test]
 fn flags_win_over_the_file_and_rewrite_keeps_comments() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("larder.toml");

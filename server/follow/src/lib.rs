@@ -3,6 +3,7 @@
 //! | Module | Subject |
 //! |-|-|
 //! | [`postgres`] | connections to Postgres |
+//! | [`verification`] | servers' certificates, which the other tools check in the same way |
 //! | `pgoutput` | the messages of the replication stream |
 //! | `server`, `catalog` | the settings of Postgres, and its description of the published tables |
 //! | `plan`, `mapping` | the rules for the tags of each table, and the names that these cover |
@@ -35,6 +36,7 @@ mod server;
 mod slot;
 mod snapshot;
 mod tags;
+pub mod verification;
 mod warnings;
 
 pub use cache::Nodes;

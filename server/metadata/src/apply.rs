@@ -64,8 +64,7 @@ impl MetadataState {
                 lossy,
                 sound_progress,
             } => {
-                saved.then(|| self.require(FeatureLevel::SAVED_ITEMS)).transpose()?;
-                self.check_starts(&starts)?;
+                self.check_evidence(saved, &starts)?;
                 let holders = self.holders(partition, saved && !lossy);
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
@@ -80,6 +79,7 @@ impl MetadataState {
             C::EndDelayedFlush(flush) => super::flushes::end(self, flush),
             C::AcknowledgeLosses { count } => self.acknowledge_losses(count),
             C::AdvanceMirror { mirror, seen } => super::mirror_positions::advance(self, mirror, seen),
+            C::RecordTls { is_required, last_node } => self.record_tls(is_required, last_node),
             C::Resumed { no, incarnation } => self.note_resumed(no, incarnation),
             C::AcquireStop { replica, unavailable } => self.acquire_stop(replica, &unavailable),
             C::ReleaseStop { no, incarnation } => self.release_stop(no, incarnation),
@@ -98,6 +98,12 @@ impl MetadataState {
             C::ChangeUsers(change) => self.change_users(change, Origin::Command),
             C::RenewReplicas { number, over, lost } => self.renew_replicas(number, &over, &lost),
         }
+    }
+
+    /// Fails if a new generation may not rely on disks yet, or one of its nodes has restarted since it was asked.
+    fn check_evidence(&self, saved: bool, starts: &[ReplicaId]) -> Result<(), Refused> {
+        saved.then(|| self.require(FeatureLevel::SAVED_ITEMS)).transpose()?;
+        self.check_starts(starts)
     }
 
     /// Records that a new generation has to drop its tagged items, if it may have lost invalidations.
@@ -316,6 +322,14 @@ impl MetadataState {
             cluster.settings.replicas = replicas;
         }
         self.epoch += 1;
+        Ok(Applied::Done)
+    }
+
+    fn record_tls(&mut self, is_required: bool, last_node: NodeNo) -> MetadataResponse {
+        self.require(FeatureLevel::RECORDED_TLS)?;
+        if last_node == self.last_node {
+            self.requires_tls = is_required;
+        }
         Ok(Applied::Done)
     }
 

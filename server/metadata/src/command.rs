@@ -181,6 +181,9 @@ pub enum MetadataCommand {
     AcknowledgeLosses { count: u64 },
     /// Advances the position of a mirror, unless it is below the one that the mirror has `seen`.
     AdvanceMirror { mirror: u64, seen: u64 },
+    /// Sets [`MetadataState::requires_tls`](super::MetadataState::requires_tls), unless a node has joined after
+    /// `last_node`.
+    RecordTls { is_required: bool, last_node: NodeNo },
     /// Replaces the delayed `flush_all`, or cancels it.
     SetDelayedFlush(Option<super::DelayedFlush>),
     /// Records that it has run.
@@ -348,6 +351,7 @@ impl MetadataCommand {
             Self::SetDelayedFlush(_) | Self::EndDelayedFlush(_) => FeatureLevel::STRING_FLUSHES,
             Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
             Self::AdvanceMirror { .. } => FeatureLevel::MIRROR_POSITIONS,
+            Self::RecordTls { .. } => FeatureLevel::RECORDED_TLS,
             Self::SetCordoned { .. } => FeatureLevel::AVOIDED_NODES,
             Self::SetReplicaAddress { .. } | Self::SetShards(_) => FeatureLevel::SHARDS,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,

@@ -81,6 +81,9 @@ pub struct MetadataState {
     /// The ids of mirrors with their positions, the most recently advanced first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mirror_positions: Vec<(u64, u64)>,
+    /// Whether all members have reached each other over TLS, so that nodes without `tls-cluster` refuse plaintext.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_tls: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field")]

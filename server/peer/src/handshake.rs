@@ -54,6 +54,9 @@ pub struct PeerIdentity {
     /// The number of this connection in its link, as the dialer says.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub connection: u16,
+    /// Whether the listener would have accepted TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_tls: bool,
     /// The connection on which the node has proven this identity. It is not sent.
     #[serde(skip)]
     pub route: Option<Route>,
@@ -83,6 +86,14 @@ pub fn password_key(digest: &str) -> Vec<u8> {
     [b"password:", digest.as_bytes()].concat()
 }
 
+/// What a node's own configuration says about the user `default`, whose password stands in for a missing secret.
+#[derive(Clone, Default)]
+pub struct Password {
+    pub digest: Option<String>,
+    /// Whether the user is off, or lacks some rights. It then admits no node, since a node gets all data.
+    pub is_limited: bool,
+}
+
 /// The secret that the nodes of a cluster share; empty where none is set.
 #[derive(Clone, Default)]
 pub struct ClusterSecret {
@@ -91,8 +102,7 @@ pub struct ClusterSecret {
     before: Option<Vec<u8>>,
     /// Gives the valid secrets in place of `now`, if they can change.
     source: Option<Arc<dyn Fn() -> Vec<Vec<u8>> + Send + Sync>>,
-    /// The digest of the password that the node was started with.
-    pub(super) password: Option<String>,
+    pub(super) password: Password,
 }
 
 impl ClusterSecret {
@@ -110,8 +120,8 @@ impl ClusterSecret {
         Self { before, ..self }
     }
 
-    /// The password with this digest stands in for a secret if none is set.
-    pub fn or_password(self, password: Option<String>) -> Self {
+    /// This password stands in for a secret if none is set.
+    pub fn or_password(self, password: Password) -> Self {
         Self { password, ..self }
     }
 
@@ -152,10 +162,13 @@ pub enum HandshakeError {
     Timeout,
     /// The other end speaks TLS.
     #[error(
-        "the peer speaks TLS: give this node a certificate, and set tls-cluster as on the others. If TLS is optional \
-         there, the peer retries without it"
+        "the peer speaks TLS: give this node a certificate and tls-ca-cert-file. If TLS is optional there, the peer \
+         retries without it"
     )]
     Tls,
+    /// A connection over TLS has failed.
+    #[error("TLS has failed: {0}")]
+    TlsFailed(io::Error),
     /// What answered is no Larder node.
     #[error("the other end is not a Larder peer port")]
     NotLarder,
@@ -163,7 +176,10 @@ pub enum HandshakeError {
     #[error("the peer speaks peer protocol version {0}, this node {VERSION}")]
     Version(u16),
     /// The proof was wrong.
-    #[error("the peer has another cluster secret, or it has none and another password (requirepass)")]
+    #[error(
+        "the peer has another cluster secret, or it has none and another password (requirepass). A password admits a \
+         node only while the user default has all rights: otherwise, give all nodes the same LARDER_CLUSTER_SECRET"
+    )]
     Secret,
     /// The other end refused.
     #[error("refused by the peer: {0}")]
@@ -182,7 +198,7 @@ pub enum HandshakeError {
 impl HandshakeError {
     /// Whether one end has refused the secret or the certificate of the other.
     pub fn is_about_credentials(&self) -> bool {
-        let Self::Io(error) = self else { return matches!(self, Self::Secret) };
+        let Self::TlsFailed(error) = self else { return matches!(self, Self::Secret) };
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
     }

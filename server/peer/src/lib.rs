@@ -8,6 +8,7 @@ mod answers;
 mod bulk;
 mod calls;
 mod connection;
+mod dial;
 mod driver;
 mod fallback;
 mod frame;
@@ -15,6 +16,7 @@ mod handshake;
 mod links;
 mod locate;
 mod names;
+mod policy;
 #[cfg(feature = "testing")]
 pub mod released;
 mod tcp;
@@ -24,12 +26,13 @@ mod unreachable_warnings;
 pub use answers::{Answers, ReplyTo, Request};
 pub use connection::{Call, Connection, Urgency};
 pub use frame::Body;
-pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, PeerIdentity, password_key};
+pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, Password, PeerIdentity, password_key};
 pub use links::Path;
 pub use locate::{Route, locate};
 pub use names::resolve;
+pub use policy::ClusterPolicy;
 pub use tcp::connect;
-pub use tls::{PeerCertificates, TlsMode};
+pub use tls::{PeerCertificates, PeerTls, TlsMode};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -38,12 +41,11 @@ use larder_base::env::Env;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::per_core::Counter;
 use larder_base::topology::HostPort;
-use larder_telemetry::WarningLimiter;
+use larder_telemetry::{WarningLimiter, after_failed_accept};
 use links::{Links, MAIN};
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -55,6 +57,8 @@ use unreachable_warnings::UnreachableWarnings;
 
 /// The refusal that members get from a node that has not joined their cluster yet.
 pub const NO_CLUSTER_YET: &str = "a new node is here, which has no cluster yet";
+const WANTS_TLS: &str = "this node wants TLS between nodes: give every node a certificate of the CA in \
+                         tls-ca-cert-file, and do not set tls-cluster no";
 /// First and longest pause between attempts to reach a peer.
 const REDIAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
 /// Long messages have longer timeouts: at least this many bytes per millisecond are expected, which a link of 100
@@ -132,15 +136,12 @@ impl Traffic {
     }
 }
 
-/// Given the digest of this node's password, returns the keys of a cluster without a secret, once they are known.
-pub type ClusterKeys = Box<dyn Fn(Option<&str>) -> Option<Vec<Vec<u8>>> + Send + Sync>;
-
 /// The links of a node.
 pub struct Peers {
     secret: ClusterSecret,
-    cluster_keys: OnceLock<ClusterKeys>,
-    /// Whether a dialed peer has accepted the empty key.
-    found_open: AtomicBool,
+    cluster_policy: OnceLock<Box<dyn ClusterPolicy>>,
+    /// The keys that dialed peers have accepted.
+    accepted_keys: Mutex<BTreeSet<Vec<u8>>>,
     called_early: AtomicBool,
     me: RwLock<PeerIdentity>,
     service: RwLock<Option<Arc<dyn PeerService>>>,
@@ -155,8 +156,7 @@ pub struct Peers {
     warning_limiter: WarningLimiter,
     unauthenticated: Arc<Semaphore>,
     traffic: Arc<Traffic>,
-    /// Set if links may use TLS.
-    certificates: RwLock<Option<PeerCertificates>>,
+    tls: RwLock<PeerTls>,
 }
 
 impl Peers {
@@ -164,8 +164,8 @@ impl Peers {
     pub fn new(secret: ClusterSecret, me: PeerIdentity, cores: Vec<Handle>) -> Arc<Self> {
         Arc::new(Self {
             secret,
-            cluster_keys: OnceLock::new(),
-            found_open: AtomicBool::new(false),
+            cluster_policy: OnceLock::new(),
+            accepted_keys: Mutex::default(),
             called_early: AtomicBool::new(false),
             me: RwLock::new(me),
             service: RwLock::new(None),
@@ -177,31 +177,7 @@ impl Peers {
             warning_limiter: WarningLimiter::default(),
             unauthenticated: Arc::new(Semaphore::new(UNAUTHENTICATED_MAX)),
             traffic: Arc::default(),
-            certificates: RwLock::default(),
-        })
-    }
-
-    /// Sets the certificates for new TLS links. If TLS is required, plaintext links are closed and redialed.
-    pub fn set_certificates(&self, certificates: Option<PeerCertificates>) {
-        let is_needed = certificates.as_ref().is_some_and(|certificates| certificates.wanted == TlsMode::Yes);
-        *self.certificates.write() = certificates;
-        self.links.close(|_, is_plain| is_needed && is_plain);
-    }
-
-    /// Sets the source of the handshake keys for a cluster without a secret.
-    pub fn set_cluster_keys(&self, keys: ClusterKeys) {
-        let _ = self.cluster_keys.set(keys);
-    }
-
-    /// The handshake keys. A node with a password that does not know its cluster yet also tries the empty key, but only
-    /// if the cluster `may_be_open`.
-    fn keys(&self, may_be_open: bool) -> Vec<Vec<u8>> {
-        let password = self.secret.password.as_deref();
-        self.secret.keys(|| {
-            self.cluster_keys.get().and_then(|keys| keys(password)).unwrap_or_else(|| {
-                let open = (may_be_open || password.is_none()).then_some(NO_KEY);
-                password.map(password_key).into_iter().chain(open).collect()
-            })
+            tls: RwLock::default(),
         })
     }
 
@@ -253,13 +229,7 @@ impl Peers {
                         }
                     });
                 }
-                Err(error) => {
-                    static FAILED: WarningLimiter = WarningLimiter::new();
-                    if let Some(silent) = FAILED.may_repeat() {
-                        tracing::warn!(%error, silent, "peer port cannot accept");
-                    }
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
+                Err(error) => after_failed_accept("peer", &error).await,
             }
         }
     }
@@ -279,16 +249,15 @@ impl Peers {
             self.called_early.fetch_or(is_remote, Ordering::Relaxed);
             return Ok(());
         };
-        let me = self.me();
-        let certificates = self.certificates.read().clone();
+        let certificates = self.tls().certificates;
+        let me = PeerIdentity { accepts_tls: certificates.is_some(), ..self.me() };
         let mut stream = Stream::accept(stream, certificates.as_ref()).await?;
-        let is_refused =
-            stream.is_plain() && certificates.is_some_and(|certificates| certificates.wanted == TlsMode::Yes);
+        let is_refused = stream.is_plain() && self.tls_mode() == TlsMode::Yes;
         let admit = |other: &PeerIdentity| match is_refused {
-            true => Err("this node wants TLS between nodes: see tls-cluster".to_owned()),
+            true => Err(WANTS_TLS.to_owned()),
             false => service.admit(other),
         };
-        let keys = self.keys(self.found_open.load(Ordering::Relaxed));
+        let keys = self.keys(false);
         let other = handshake::accept(&mut stream, &keys, &me, admit).await?;
         drop(place);
         self.run(stream, other, service).await;
@@ -405,48 +374,6 @@ impl Peers {
         }
     }
 
-    /// Connects to a peer at its advertised address.
-    async fn dial(&self, address: &HostPort, me: &PeerIdentity) -> Result<(Stream, PeerIdentity), HandshakeError> {
-        self.dial_resolved(&address.host, &self.fallbacks.resolve(address).await?, me).await
-    }
-
-    /// Connects to a peer at one of the addresses of its `host`, trying each key until one is accepted.
-    async fn dial_resolved(
-        &self,
-        host: &str,
-        addresses: &[SocketAddr],
-        me: &PeerIdentity,
-    ) -> Result<(Stream, PeerIdentity), HandshakeError> {
-        for key in self.keys(true) {
-            let mut stream = self.connect(host, addresses).await?;
-            match handshake::dial(&mut stream, &key, me).await {
-                Ok(other) => {
-                    self.found_open.fetch_or(key.is_empty(), Ordering::Relaxed);
-                    return Ok((stream, other));
-                }
-                Err(HandshakeError::Secret) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Err(HandshakeError::Secret)
-    }
-
-    /// A connection for the handshake, over TLS if that is wanted.
-    async fn connect(&self, host: &str, addresses: &[SocketAddr]) -> Result<Stream, HandshakeError> {
-        let certificates = self.certificates.read().clone();
-        let connect = || tcp::connect_to_any(addresses);
-        Ok(match certificates.filter(|certificates| certificates.wanted != TlsMode::No) {
-            None => connect().await?.into(),
-            Some(certificates) => {
-                match Stream::connect(connect().await?, host, &certificates).await {
-                    // The other node does not know TLS yet.
-                    Err(_) if certificates.wanted == TlsMode::Optional => connect().await?.into(),
-                    secure => secure?,
-                }
-            }
-        })
-    }
-
     /// Notes the IP address from which a member has called. It is dialed there while its `advertised` name fails.
     pub fn note_caller(&self, advertised: &HostPort, caller: std::net::IpAddr) {
         self.fallbacks.note(advertised, caller);
@@ -507,35 +434,6 @@ impl Peers {
             connection.send_one_way(service, body);
         }
     }
-
-    /// Connects to `address` as a guest, makes one call of the control service and closes the connection. Returns the
-    /// other node's identity and its reply. Name resolution does not count against `timeout`.
-    ///
-    /// # Errors
-    /// If there is no connection or no reply, or if this node itself answers, or another process with its identity.
-    pub async fn call_as_guest(
-        &self,
-        address: &HostPort,
-        service: u8,
-        body: &Bytes,
-        timeout: Duration,
-    ) -> Result<(PeerIdentity, Bytes), HandshakeError> {
-        let addresses = self.fallbacks.resolve(address).await?;
-        let call = async {
-            let me = PeerIdentity { no: NodeNo(0), ..self.me() };
-            let (stream, other) = self.dial_resolved(&address.host, &addresses, &me).await?;
-            if other.name == me.name {
-                return Err(if other.process == me.process { HandshakeError::Myself } else { HandshakeError::Twin });
-            }
-            let connection = Connection::new(Env::default(), Arc::clone(&self.traffic));
-            let nothing: Arc<dyn PeerService> = Arc::new(NoService);
-            let task = tokio::spawn(driver::run(Arc::clone(&connection), stream, other.clone(), nothing).boxed());
-            let _hangs_up = AbortOnDrop(task.abort_handle());
-            let answer = async { connection.call(service, body, Urgency::Now, timeout)?.await }.await;
-            answer.map(|answer| (other, answer)).map_err(|error| HandshakeError::Io(io::Error::other(error)))
-        };
-        tokio::time::timeout(timeout, call).await.map_err(|_| HandshakeError::Silent)?
-    }
 }
 
 /// The bodies of the messages that a link reads from `wire`, which arrives in pieces of `piece` bytes. Ends where the
@@ -594,18 +492,5 @@ struct AbortOnDrop(tokio::task::AbortHandle);
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-/// A guest handles no requests.
-struct NoService;
-
-impl PeerService for NoService {
-    fn call(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) -> BoxFuture<'static, Bytes> {
-        Box::pin(async { Bytes::new() })
-    }
-
-    fn admit(&self, _: &PeerIdentity) -> Result<(), String> {
-        Ok(())
     }
 }

@@ -34,6 +34,10 @@ struct Link {
 }
 
 impl Link {
+    fn is_plain(&self) -> bool {
+        self.connections.values().any(|(_, is_plain)| *is_plain)
+    }
+
     fn close(&self) {
         self.connections.values().for_each(|(connection, _)| connection.close());
     }
@@ -97,6 +101,11 @@ impl Links {
         self.all.read().get(&node).map(|link| link.start)
     }
 
+    /// Whether a connection of the link to `node` is without TLS.
+    pub fn is_plain(&self, node: NodeNo) -> Option<bool> {
+        self.all.read().get(&node).map(Link::is_plain)
+    }
+
     /// The number of connections of all links.
     pub fn connections(&self) -> usize {
         self.all.read().values().map(|link| link.connections.len()).sum()
@@ -112,7 +121,7 @@ impl Links {
     /// Closes the links that `is_meant`, given the node and whether a connection to it is without TLS.
     pub fn close(&self, is_meant: impl Fn(NodeNo, bool) -> bool) {
         for (node, link) in self.all.read().iter() {
-            if is_meant(*node, link.connections.values().any(|(_, is_plain)| *is_plain)) {
+            if is_meant(*node, link.is_plain()) {
                 link.close();
             }
         }

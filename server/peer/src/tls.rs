@@ -37,7 +37,24 @@ pub enum TlsMode {
 pub struct PeerCertificates {
     pub server: Arc<ServerConfig>,
     pub client: Arc<ClientConfig>,
-    pub wanted: TlsMode,
+}
+
+/// A node's settings for links over TLS.
+#[derive(Clone)]
+pub struct PeerTls {
+    /// `None` without a CA.
+    pub certificates: Option<PeerCertificates>,
+    /// `None` for a node with a certificate that leaves it to its cluster: TLS is optional until all members use it.
+    pub mode: Option<TlsMode>,
+    /// Why a node with the same CA would refuse this one's certificate.
+    pub obstacle: Option<String>,
+}
+
+impl Default for PeerTls {
+    /// That of a node without a certificate.
+    fn default() -> Self {
+        Self { certificates: None, mode: Some(TlsMode::No), obstacle: None }
+    }
 }
 
 /// A stream to another node.

@@ -69,15 +69,8 @@ impl Drop for FileWriter {
 }
 
 impl FileWriter {
+    /// Creates a file that only its owner may read. Its temporary name is unique, so two writers do not mix their data.
     pub fn create(path: &Path, reads: TargetServer) -> io::Result<Self> {
-        let path = &target_of(path);
-        let part = path.with_added_extension("part");
-        Self::begin(File::create(&part)?, Target::File { path: path.clone(), part }, reads)
-    }
-
-    /// Creates a file for Redis that only its owner may read. Its temporary name is unique, so two writers do not mix
-    /// their data.
-    pub fn create_private(path: &Path) -> io::Result<Self> {
         let path = &target_of(path);
         let is_other = fs::metadata(path).is_ok_and(|found| !found.is_file());
         let name =
@@ -86,7 +79,7 @@ impl FileWriter {
         prefix.push(".");
         let (file, part) =
             tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(directory_of(path))?.keep()?;
-        Self::begin(file, Target::File { path: path.clone(), part }, TargetServer::Redis)
+        Self::begin(file, Target::File { path: path.clone(), part }, reads)
     }
 
     /// Writes a file for Redis to a pipe. Its header has the highest version that an item may need.

@@ -1,6 +1,7 @@
 //! The addresses where a node listens, and those that it advertises.
 
 use super::socket_only;
+use futures::FutureExt;
 use larder_base::topology::{HostPort, PEER_PORT_OFFSET};
 use larder_cluster::rpc::own_address::Listening;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
@@ -11,6 +12,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 /// An address of the setting `bind`.
@@ -58,7 +60,13 @@ pub(super) struct Unreachable(Arc<Mutex<Vec<String>>>);
 impl Unreachable {
     /// Checks that the node can connect to itself at the addresses that it advertises. This runs as soon as its sockets
     /// listen, before the node has joined a cluster: a wrong peer address may be why it cannot join.
-    pub async fn check(self, advertised: AdvertisedAddresses) {
+    pub fn watch(advertised: AdvertisedAddresses, core: &Handle) -> Self {
+        let this = Self::default();
+        core.spawn(this.clone().check(advertised).boxed());
+        this
+    }
+
+    async fn check(self, advertised: AdvertisedAddresses) {
         let AdvertisedAddresses { client, cluster, peer } = advertised;
         tokio::join!(
             self.check_one("advertise-client", client),

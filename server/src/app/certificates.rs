@@ -67,7 +67,7 @@ impl CertificateFiles {
             tracing::info!("new certificates are in use");
         }
         // Also without a change: the links may not have existed at the last one.
-        self.links.set_certificates(certificates.peers());
+        self.links.set_tls(certificates.peers());
         Ok(())
     }
 }

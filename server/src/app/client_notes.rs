@@ -3,7 +3,9 @@
 
 use super::node::Node;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::users::DEFAULT;
 use larder_config::{Settings, setting};
+use larder_engine::services::access;
 use std::sync::atomic::Ordering;
 
 const DISCOVERY: &str = "when the upgrade is finished, the client port refuses CLUSTER SLOTS, SHARDS, NODES and INFO, which \
@@ -16,12 +18,25 @@ const FAILED_SAVES: &str = "when the upgrade is finished, stop-writes-on-bgsave-
                             while checkpoints fail";
 const LONG_COMMANDS: &str =
     "when the upgrade is finished, client-query-buffer-limit takes effect: longer commands fail";
+const PLAINTEXT: &str = "when the upgrade is finished, a node with port 0 and a tls-port refuses plaintext from its own \
+                         machine, too: give those clients TLS, or set port and tls-required yes";
+const DASHBOARD: &str = "when the upgrade is finished, the dashboard and /status.json need a login, or else http-token";
+const JOINING: &str = "when the upgrade is finished, no node can join, since the user default lacks some rights: give all \
+                       nodes a cluster secret";
 const NO_REPLICAS: &str = "cluster clients connect, but not every node has a replica port, so a node's stop moves slots to \
                            other masters, and leaves Redisson's local caches stale: set replica-port";
 
 pub(super) fn of(node: &Node) -> Vec<String> {
     let has_peers = !node.cluster.state().is_alone(node.cluster.no());
-    notes(&node.settings, node.clients.has_shown_slots.load(Ordering::Relaxed), has_peers)
+    let mut notes = notes(&node.settings, node.clients.has_shown_slots.load(Ordering::Relaxed), has_peers);
+    if node.settings.awaits_level(FeatureLevel::GUARDED_PORTS) {
+        let needs_login = access::wants_login(node) && node.settings.text(setting!("http-token")).is_none();
+        notes.extend(needs_login.then(|| DASHBOARD.to_owned()));
+        notes.extend(node.settings.is_tls_only().then(|| PLAINTEXT.to_owned()));
+        let is_limited = access::named(node, DEFAULT).is_some_and(|user| user.is_on && !user.is_unlimited());
+        notes.extend((is_limited && has_peers && !node.cluster.peers().has_secret()).then(|| JOINING.to_owned()));
+    }
+    notes
 }
 
 fn notes(settings: &Settings, has_cluster_clients: bool, has_peers: bool) -> Vec<String> {

@@ -2,6 +2,7 @@
 
 mod activity;
 mod addresses;
+mod arguments;
 mod certificates;
 mod cgroup;
 mod cli;
@@ -28,6 +29,7 @@ mod node_client;
 mod overview;
 mod pages;
 mod panics;
+mod private_files;
 mod reconfiguring;
 mod replica_port;
 mod replicaof;
@@ -48,6 +50,7 @@ mod system;
 mod unix_socket;
 mod unlock;
 mod untouched;
+mod viewers;
 mod waiting;
 mod wiring;
 
@@ -59,8 +62,9 @@ use std::process::ExitCode;
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
+    arguments::hide();
     let command = cli::command();
-    let line = normalized(std::env::args_os(), |name| command.find_subcommand(name).is_some());
+    let line = normalized(arguments::line(), |name| command.find_subcommand(name).is_some());
     let line = operator::address::with_help(&command, line);
     let matches = operator::url::parse_or_exit(command, line);
     let result = match matches.subcommand() {

@@ -16,7 +16,7 @@ impl Access {
     /// The credentials that this node requires of its own clients.
     pub fn new(settings: &Settings, certificates: Option<&Certificates>) -> Self {
         let is_required = settings.get(setting!("tls-required")) == "yes" || settings.get(setting!("port")) == "0";
-        let peers = certificates.filter(|_| is_required).and_then(Certificates::peers);
+        let peers = certificates.filter(|_| is_required).and_then(|certificates| certificates.peers().certificates);
         Self { password: settings.text(setting!("requirepass")), tls: peers.map(|peers| peers.client.into()) }
     }
 }

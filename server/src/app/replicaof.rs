@@ -5,9 +5,11 @@ use larder_base::random::secure_hex;
 use larder_client::{Address, Options, Tls};
 use larder_config::{Settings, setting};
 use larder_engine::node::{FollowState, NodePort, ReplicationSource};
+use larder_frontend::net::allowed_cryptography;
 use larder_telemetry::Stats;
 use larder_tools::endpoint::origin::Origin;
 use larder_tools::endpoint::server::Server;
+use larder_tools::endpoint::tls::{HostCheck, verified};
 use larder_tools::import::{Evictions, Hold, Phase, SourceFollower, Status};
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -46,7 +48,7 @@ impl ReplicaOf {
         let text = |name| node.settings.find(name).filter(|text| !text.is_empty());
         let (status, address) = (Arc::<Status>::default(), Address::new(&host, port));
         let options = Options { user: text("masteruser"), password: text("masterauth"), ..Options::default() };
-        let server = Server::new(address.clone(), options, tls(&node.settings)?);
+        let server = Server::new(address.clone(), options, tls(&node.settings, &host)?);
         let directory = node.settings.text(setting!("data-dir")).map_or_else(std::env::temp_dir, PathBuf::from);
         let (stop, stopped) = oneshot::channel::<()>();
         let (shared, id) = (Arc::clone(&status), id.to_owned());
@@ -127,9 +129,8 @@ async fn follow_forever(follower: &SourceFollower) {
     }
 }
 
-/// TLS for the connection to the followed server, if `tls-replication` wants it: with this node's certificate, and
-/// without checking the host name, as in Redis.
-fn tls(settings: &Settings) -> Result<Option<Tls>, String> {
+/// TLS with this node's certificate towards the followed server at `host`, if `tls-replication` wants it.
+fn tls(settings: &Settings, host: &str) -> Result<Option<Tls>, String> {
     if settings.get(setting!("tls-replication")) != "yes" {
         return Ok(None);
     }
@@ -140,10 +141,11 @@ fn tls(settings: &Settings) -> Result<Option<Tls>, String> {
         _ => return Err("ERR tls-client-cert-file and tls-client-key-file need each other".to_owned()),
     };
     let own = certificate.as_deref().zip(key.as_deref());
-    let tls = match path(setting!("tls-ca-cert-file")) {
-        Some(authorities) => Tls::with_any_name(&authorities, own),
-        None => Tls::new(None, own),
-    };
+    let verifies_host = settings.get(setting!("tls-verify-host")) == "yes";
+    let check = if verifies_host { HostCheck::OwnOr(host.to_owned()) } else { HostCheck::Off };
+    let authorities = path(setting!("tls-ca-cert-file"));
+    let tls =
+        allowed_cryptography(settings).and_then(|provider| verified(provider, authorities.as_deref(), own, check));
     tls.map(Some).map_err(|error| format!("ERR {error}"))
 }
 

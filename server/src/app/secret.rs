@@ -3,7 +3,7 @@
 use larder_commands::server::acl::user_lines;
 use larder_config::{Rotation, SETTINGS, Secret, SettingName, Settings, decode_text, read_text, setting};
 use larder_engine::acl::user::digest;
-use larder_peer::ClusterSecret;
+use larder_peer::{ClusterSecret, Password};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ pub(super) fn from(settings: &Arc<Settings>) -> Result<ClusterSecret, String> {
     let before = secret_from(settings, setting!("cluster-secret-before-file"), "LARDER_CLUSTER_SECRET_BEFORE")?;
     let password = settings.text(setting!("requirepass")).map(|password| digest(password.as_bytes()));
     // As for clients, a password in the line of `default` replaces `requirepass`.
-    let password = user_lines::default_password(settings).or(password);
+    let digest = user_lines::default_password(settings).or(password);
+    let password = Password { digest, is_limited: user_lines::limit_default(settings) };
     let before = Some(before.into_bytes()).filter(|before| !before.is_empty());
     Ok(now.or_before(before).or_password(password))
 }

@@ -15,8 +15,8 @@ use super::stop::StopSwitch;
 use super::untouched::Baseline;
 use super::waiting::{self, WaitingNode};
 use super::{
-    console, descriptors, first_load, huge_pages, overview, panics, resources, rest, secret, shutdown, start_settings,
-    system, unix_socket, wiring,
+    console, descriptors, first_load, huge_pages, overview, panics, private_files, resources, rest, secret, shutdown,
+    start_settings, sync_sender, system, unix_socket, viewers, wiring,
 };
 use clap::ArgMatches;
 use futures::FutureExt;
@@ -37,17 +37,18 @@ use larder_engine::spec::table;
 use larder_frontend::net::{Certificates, Cores, Listener, Server};
 use larder_keyspace::configure_allocator;
 use larder_metadata::MetadataGroup;
-use larder_peer::{ClusterSecret, PeerCertificates};
+use larder_peer::{ClusterSecret, PeerTls};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
 use larder_telemetry::{
     ClusterPage, CommandRequest, ConnectionHandle, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal,
-    SpareCapacity, Stats, init_logs, serve_http, set_level,
+    SpareCapacity, Stats, Viewer, init_logs, serve_http, set_level,
 };
 use larder_tools::{ExitError, Outcome, failed, misconfigured};
 use rustls::ServerConfig;
 use std::net::TcpListener as StdListener;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
@@ -70,6 +71,7 @@ pub(super) const PORTS: [SettingName; 4] =
 /// Runs a node until it is stopped.
 pub(super) fn run(matches: &ArgMatches) -> Outcome {
     huge_pages::forbid();
+    private_files::restrict_umask();
     configure_allocator();
     let settings = start_settings::load(matches)?;
     init_logs(settings.get(setting!("log-format")) == "json", &settings.get(setting!("loglevel")));
@@ -96,6 +98,8 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     let mut advertised = addresses::advertise(&settings, &bound.addresses);
     exposure.restrict(&settings, &mut bound, &mut advertised)?;
     let data_dir = data_dir(&settings).map_err(failed)?;
+    private_files::restrict_existing(data_dir.path());
+    sync_sender::remove_leftovers(data_dir.path());
     exposure.remember(data_dir.path())?;
     panics::load_history(data_dir.path());
     let _socket_file;
@@ -158,8 +162,7 @@ async fn serve(
     let core = cores.handle(0).clone();
     let certificates = load_certificates(&settings, &bound).map_err(misconfigured)?;
     let join = seeds(&settings).map_err(misconfigured)?;
-    let unreachable = Unreachable::default();
-    core.spawn(unreachable.clone().check(advertised.clone()).boxed());
+    let unreachable = Unreachable::watch(advertised.clone(), &core);
     core.spawn(resources::watch_memory(Arc::clone(&settings)).boxed());
     let mut listeners = listeners(&settings, &mut bound, certificates.as_ref())?;
     let identity = data_dir.identity();
@@ -182,10 +185,11 @@ async fn serve(
         facts,
         stop: Arc::new(StopSwitch::new()),
         unreachable,
+        knows_users: Default::default(),
         core: core.clone(),
     });
     let probe = start_http(&waiting, bound.http, &core);
-    let links = Links { secret, certificates: certificates.as_ref().and_then(|certificates| certificates.peers()) };
+    let links = Links { secret, tls: certificates.as_ref().map(|it| it.peers()).unwrap_or_default() };
     let starting = start_cluster(&waiting, join, links, &advertised, data_dir, bound.peer, &cores, redis_files);
     let started = tokio::select! {
         started = waiting.until(starting, &cores, &listeners) => started.map_err(failed)?,
@@ -299,6 +303,7 @@ fn start_http(waiting: &Arc<WaitingNode>, listeners: Vec<StdListener>, core: &Ha
 async fn join_settings(cluster: &Arc<ClusterNode>, waiting: &WaitingNode) -> Result<(), ExitError> {
     let WaitingNode { settings, core, .. } = waiting;
     settings.adopt_level(cluster.state().level);
+    settings.adopt_tls_record(cluster.state().requires_tls);
     settings.check_configured().map_err(misconfigured)?;
     // The other nodes may have named a CA that is in its grace period.
     waiting.certificates.refresh();
@@ -374,7 +379,7 @@ fn initial_settings(settings: &Settings) -> Result<Values, String> {
 /// Credentials for peer links.
 struct Links {
     secret: ClusterSecret,
-    certificates: Option<PeerCertificates>,
+    tls: PeerTls,
 }
 
 #[expect(clippy::too_many_arguments, reason = "the parts of a node before it is one")]
@@ -421,7 +426,7 @@ fn start_cluster(
             initial_settings: initial_settings(&settings)?,
             before_founding,
             settings,
-            certificates: links.certificates,
+            tls: links.tls,
             log,
             machine_bytes: system::machine_bytes().unwrap_or(0),
             limit_bytes: limit,
@@ -508,6 +513,16 @@ impl Probe for StartingProbe {
 
     fn is_replaced_token(&self, given: &[u8]) -> bool {
         Rotation::of(&self.waiting.settings).still_accepts(Secret::HttpToken, given)
+    }
+
+    fn admit_viewer(&self, viewer: &Viewer) -> Result<(), Refusal> {
+        match self.node.get() {
+            Some(node) => viewers::admit(&**node, viewer),
+            None if viewer.has_token || self.waiting.knows_users.load(Ordering::Acquire) => {
+                viewers::admit(&*self.waiting, viewer)
+            }
+            None => Err(Refusal::new(503, self.waiting.waiting.reason())),
+        }
     }
 
     fn https(&self) -> Option<Arc<ServerConfig>> {

@@ -4,7 +4,7 @@ use super::node::Node;
 use super::serve::{PORTS, REJOIN};
 use super::signals::StopSignals;
 use super::stop::{self, Stage};
-use super::{client_handoff, cluster_clients, sentinel, system};
+use super::{arguments, client_handoff, cluster_clients, private_files, sentinel, system};
 use futures::FutureExt;
 use larder_base::topology::HostPort;
 use larder_cluster::disks::CheckpointUrgency;
@@ -243,17 +243,17 @@ async fn end_cluster(cores: &Cores, node: &Node) {
 fn restart_process(node: &Node, other: &HostPort) -> String {
     use std::os::unix::process::CommandExt;
     tracing::info!(%other, "restarting to join another cluster");
-    let program = match std::env::current_exe() {
-        Ok(program) => program,
+    let (settings, mut line) = (&node.settings, arguments::line());
+    // Keeps the ports that the system picked, and so the data directory that is named after one of them.
+    for name in PORTS.into_iter().filter(|name| settings.was_picked(*name)) {
+        line.push(format!("--{name}={}", settings.get(name)).into());
+    }
+    let mut command = match arguments::own_command(&line[1..]) {
+        Ok(command) => command,
         Err(error) => return format!("cannot restart: {error}"),
     };
-    let mut command = std::process::Command::new(program);
-    command.args(std::env::args_os().skip(1)).env(REJOIN, other.to_string());
-    // Keeps the ports that the system picked, and so the data directory that is named after one of them.
-    let settings = &node.settings;
-    for name in PORTS.into_iter().filter(|name| settings.was_picked(*name)) {
-        command.arg(format!("--{name}={}", settings.get(name)));
-    }
+    command.env(REJOIN, other.to_string());
+    private_files::restore_umask();
     match super::start_settings::input_again(settings) {
         Ok(Some(input)) => _ = command.stdin(input),
         Ok(None) => {}

@@ -71,6 +71,15 @@ impl SyncSender {
     }
 }
 
+/// Removes the files of a SYNC that a crash has interrupted.
+pub(super) fn remove_leftovers(data_dir: &Path) {
+    for entry in fs::read_dir(data_dir).into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(|name| name.starts_with(NAME) && name.ends_with(".part")) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
 async fn make(server: Server, path: &Path, keys: &SentKeys) -> Result<(), String> {
     let mut client = ClusterClient::connect(&server).await.map_err(|error| error.to_string())?;
     let mut file = FileWriter::create(path, TargetServer::Redis).map_err(|error| error.to_string())?;

@@ -1,24 +1,36 @@
 //! Operating system interfaces: systemd notifications, memory stats and random bytes.
 
 use super::cgroup::ControlGroups;
-use sd_notify::NotifyState;
+use socket2::{Domain, SockAddr, Socket, Type};
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
 /// Notifies systemd (`Type=notify`) that the node is ready, with a status text.
 pub(super) fn notify_ready(status: &str) {
-    // Errors are ignored: a service manager that gets no notification stops the node after a while, and logs why.
-    let _ = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]);
+    notify(&format!("READY=1\nSTATUS={status}\n"));
 }
 
 /// Sends a status text to systemd, without changing the state of the service.
 pub(super) fn notify_status(status: &str) {
-    let _ = sd_notify::notify(&[NotifyState::Status(status)]);
+    notify(&format!("STATUS={status}\n"));
 }
 
 /// Notifies systemd that the node stops. This cannot be taken back: systemd kills the process if it does not end.
 pub(super) fn notify_stopping() {
-    let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("closing connections and saving")]);
+    notify("STOPPING=1\nSTATUS=closing connections and saving\n");
+}
+
+/// Sends a message of sd_notify(3). The crate `sd-notify` does not know abstract sockets, whose names begin with `@`.
+fn notify(message: &str) {
+    let Some(mut name) = std::env::var_os("NOTIFY_SOCKET").map(OsString::into_vec) else { return };
+    if name.first() == Some(&b'@') {
+        name[0] = 0;
+    }
+    let address = SockAddr::unix(OsString::from_vec(name));
+    // Errors are ignored: a service manager that gets no notification stops the node after a while, and logs why.
+    let _ = address.and_then(|to| Socket::new(Domain::UNIX, Type::DGRAM, None)?.send_to(message.as_bytes(), &to));
 }
 
 /// Resident memory of the process in bytes.

@@ -1,5 +1,6 @@
 //! The file of the Unix socket: its place, its permissions, and its removal.
 
+use super::private_files;
 use larder_config::{Settings, setting};
 use larder_frontend::net::{BACKLOG, Listener};
 use larder_tools::{ExitError, failed, misconfigured};
@@ -44,6 +45,7 @@ pub(super) fn listen(settings: &Settings) -> Result<Option<(Listener, SocketFile
     let shown = path.to_string_lossy();
     check_path(&shown).map_err(|reason| misconfigured(format!("unixsocket {shown}: {reason}")))?;
     let mode = u32::from_str_radix(&settings.get(setting!("unixsocketperm")), 8).ok().filter(|mode| *mode != 0);
+    let mode = mode.unwrap_or_else(|| 0o777 & !private_files::inherited_umask().bits());
     let group = settings.text(setting!("unixsocketgroup")).map(|name| {
         let unknown =
             format!("unixsocketgroup {name}: /etc/group has no such group. Give its name there, or its number");
@@ -75,7 +77,7 @@ fn group_id(groups: &str, name: &str) -> Option<u32> {
 }
 
 /// Creates the socket. It refuses connections until `listen`, so nobody connects before the group and mode are set.
-fn bind(path: &Path, mode: Option<u32>, group: Option<u32>) -> io::Result<(Socket, SocketFile)> {
+fn bind(path: &Path, mode: u32, group: Option<u32>) -> io::Result<(Socket, SocketFile)> {
     let _lock = lock_directory(path);
     let address = SockAddr::unix(path)?;
     remove_stale(path, &address)?;
@@ -88,10 +90,8 @@ fn bind(path: &Path, mode: Option<u32>, group: Option<u32>) -> io::Result<(Socke
     if group.is_some() {
         lchown(path, None, group).map_err(|error| io::Error::other(format!("unixsocketgroup: {error}")))?;
     }
-    if let Some(mode) = mode {
-        fs::set_permissions(path, Permissions::from_mode(mode))
-            .map_err(|error| io::Error::other(format!("unixsocketperm: {error}")))?;
-    }
+    fs::set_permissions(path, Permissions::from_mode(mode))
+        .map_err(|error| io::Error::other(format!("unixsocketperm: {error}")))?;
     socket.listen(BACKLOG)?;
     Ok((socket, file))
 }
@@ -139,12 +139,12 @@ mod tests {
     fn only_a_stale_socket_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let [path, file, link] = ["socket", "file", "link"].map(|name| directory.path().join(name));
-        let refusal = |path: &Path| bind(path, None, None).err().unwrap().to_string();
+        let refusal = |path: &Path| bind(path, 0o600, None).err().unwrap().to_string();
         // Bound but not listening: like a closed socket, it refuses connections.
         new_socket().unwrap().bind(&SockAddr::unix(&path).unwrap()).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert_eq!(refusal(&link), "it exists, and is not a socket");
-        let bound = bind(&path, Some(0o640), None).unwrap();
+        let bound = bind(&path, 0o640, None).unwrap();
         assert_eq!(refusal(&path), "another process listens there");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
         drop(bound);
@@ -159,9 +159,9 @@ mod tests {
     fn the_socket_of_a_successor_stays() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
-        let first = bind(&path, None, None).unwrap();
+        let first = bind(&path, 0o600, None).unwrap();
         fs::remove_file(&path).unwrap();
-        let _second = bind(&path, None, None).unwrap();
+        let _second = bind(&path, 0o600, None).unwrap();
         drop(first);
         assert!(path.exists());
     }

@@ -10,7 +10,7 @@
 use super::node::Node;
 use clap::ArgMatches;
 use larder_base::clock;
-use larder_base::disk::rename_durably;
+use larder_base::disk::{directory_of, rename_durably};
 use larder_commands::server::acl::administrators;
 use larder_commands::server::acl::genpass::random;
 use larder_config::setting;
@@ -20,9 +20,9 @@ use larder_tools::{Outcome, failed, say, unreachable};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -147,13 +147,14 @@ fn ask(directory: &Path, request: &Request) -> Outcome {
     answered
 }
 
-/// Writes a file that the node's user can read, and that appears as a whole. Returns it locked.
+/// Writes a file that only the node's user can read, and that appears as a whole. Returns it locked.
 fn put(path: &Path, text: &[u8]) -> io::Result<File> {
-    let beside = path.with_extension("new");
-    let mut file = File::create(&beside)?;
+    let (mut file, beside) = tempfile::Builder::new().prefix(REQUEST).tempfile_in(directory_of(path))?.into_parts();
+    // The node has written that file at its start.
+    let node = std::fs::metadata(path.with_file_name("identity"))?.uid();
+    std::os::unix::fs::fchown(&file, Some(node), None)?;
     flock(&file, FlockOperation::NonBlockingLockExclusive)?;
     file.write_all(text)?;
-    std::fs::set_permissions(&beside, Permissions::from_mode(0o644))?;
     rename_durably(&beside, path)?;
     Ok(file)
 }
@@ -197,6 +198,7 @@ mod tests {
     fn only_fresh_requests_are_taken_and_each_once() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(REQUEST);
+        File::create(directory.path().join("identity")).unwrap();
         assert!(take(&path).unwrap().is_none());
         let request = br#"{"user": "admin", "digest": "d"}"#;
         let waiting = put(&path, request).unwrap();

@@ -44,6 +44,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -68,6 +69,8 @@ pub(super) struct WaitingNode {
     pub certificates: CertificateFiles,
     /// Whether its data directory has a checkpoint or a write-ahead log.
     pub has_data: bool,
+    /// Whether it has installed the users by which it admits clients.
+    pub knows_users: AtomicBool,
     /// The core that the cluster's tasks live on.
     pub core: Handle,
 }
@@ -141,6 +144,7 @@ impl WaitingNode {
                 _ = stop::asked(&mut stage) => break None,
                 () = &mut timeout, if server.is_none() => {
                     acl::password::begin_waiting(&**self, self.waiting.users().await);
+                    self.knows_users.store(true, Ordering::Release);
                     server = Some(self.serve(cores, listeners)?);
                     system::notify_ready("waiting to join the cluster");
                 }

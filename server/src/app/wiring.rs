@@ -120,6 +120,7 @@ pub(super) fn follow_metadata(node: &Arc<Node>, core: &Handle, is_restart: bool)
                 if let Some(node) = weak.upgrade() {
                     larder_engine::services::access::install(&*node, &state.users);
                     activity::metadata_changed(&node);
+                    node.settings().adopt_tls_record(state.requires_tls);
                     // The values go first: a finished upgrade may have stored one in place of a new default.
                     let has_new_values = node.settings().adopt(&state.shared_settings);
                     if node.settings().adopt_level(state.level) || has_new_values {

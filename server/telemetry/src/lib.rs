@@ -2,6 +2,7 @@
 
 mod durations;
 mod example;
+mod failed_accept;
 mod http;
 mod keys;
 mod logs;
@@ -15,10 +16,11 @@ mod warning_limiter;
 
 pub use durations::Durations;
 pub use example::{Example, LatestExample};
+pub use failed_accept::after_failed_accept;
 pub use http::{
     BodySender, ClaimedConnection, ClusterPage, CommandRequest, ConnectionHandle, HttpConnection, HttpRequest,
-    HttpResponse, Probe, Refusal, RequestBody, ResponseBody, SpareCapacity, bearer_token, decode_base64,
-    is_local_request, serve_http,
+    HttpResponse, Probe, Refusal, RequestBody, ResponseBody, SpareCapacity, Transport, Viewer, bearer_token,
+    decode_base64, is_local_request, serve_http,
 };
 pub use keys::{
     BigKey, BigSlot, CommandSampler, HotKey, KeyName, KeyReport, KeyUse, PrefixStats, ScannedItem, SizeScan,

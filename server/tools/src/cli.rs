@@ -290,7 +290,16 @@ fn operator(name: &'static str) -> Command {
         .args(address::flags())
         .args([
             flag("tls", "Connect over TLS"),
-            file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls, unless the other server is rediss://"),
+            file(
+                "cacert",
+                "CA certificates that verify the server (PEM); implies --tls, unless the other server is rediss://",
+            ),
+            Arg::new("tls-verify-host")
+                .long("tls-verify-host")
+                .value_name("yes|no")
+                .value_parser(["yes", "no"])
+                .hide_possible_values(true)
+                .help("Whether a server's certificate must name the host that is given [default: yes]"),
             file("cert", "Client certificate (PEM)").requires("key"),
             file("key", "Its private key (PEM)").requires("cert"),
         ])

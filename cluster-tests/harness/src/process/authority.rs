@@ -43,9 +43,18 @@ impl Authority {
     /// # Panics
     /// If the directory cannot be written to.
     pub fn sign_for(&self, name: &str, hosts: &[&str]) {
+        self.sign_with(name, hosts, |_| {});
+    }
+
+    /// The same with parameters that `change` has changed.
+    ///
+    /// # Panics
+    /// If the directory cannot be written to.
+    pub fn sign_with(&self, name: &str, hosts: &[&str], change: impl FnOnce(&mut CertificateParams)) {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>();
         let mut params = CertificateParams::new(hosts).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, name);
+        change(&mut params);
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
         std::fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).expect("a file");

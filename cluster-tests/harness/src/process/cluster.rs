@@ -20,6 +20,8 @@ const BALANCE_LIMIT: Duration = Duration::from_secs(120);
 pub struct Cluster {
     nodes: Vec<Node>,
     flags: Vec<String>,
+    /// The password of `default` at the start.
+    password: String,
     // Declared after the nodes, so that it is dropped after them.
     directory: TempDir,
 }
@@ -43,10 +45,19 @@ impl Cluster {
     /// # Panics
     /// If that does not happen.
     pub fn start_at(places: Vec<NodeSite>, flags: &[&str]) -> Self {
+        let password = flags.iter().skip_while(|flag| **flag != "--requirepass").nth(1);
+        Self::start_with_password(places, flags, password.unwrap_or(&""))
+    }
+
+    /// The same for nodes that find this password of `default` in a file.
+    ///
+    /// # Panics
+    /// If the cluster does not become balanced.
+    pub fn start_with_password(places: Vec<NodeSite>, flags: &[&str], password: &str) -> Self {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let permits = Permit::acquire(places.len());
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let mut cluster = Self { nodes: Vec::new(), flags, directory };
+        let mut cluster = Self { nodes: Vec::new(), flags, password: password.to_owned(), directory };
         for (place, permit) in places.into_iter().zip(permits) {
             cluster.add_at(place, permit);
         }
@@ -87,7 +98,8 @@ impl Cluster {
     #[track_caller]
     pub fn wait_balanced(&self) {
         wait_until("the cluster is balanced", BALANCE_LIMIT, || {
-            let statuses = self.nodes.iter().map(Node::status_by_http).collect::<io::Result<Vec<_>>>();
+            let statuses =
+                self.nodes.iter().map(|node| node.status_by_http(&self.password)).collect::<io::Result<Vec<_>>>();
             balance::check(&statuses.map_err(|error| error.to_string())?)
         });
     }

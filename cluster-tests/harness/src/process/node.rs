@@ -225,10 +225,15 @@ impl Node {
 
     /// Requests a path from its HTTP port; returns the status and the body.
     pub fn http(&self, path: &str) -> io::Result<(u16, String)> {
+        self.http_with(path, "")
+    }
+
+    /// The same with further header lines.
+    pub(super) fn http_with(&self, path: &str, headers: &str) -> io::Result<(u16, String)> {
         let address = SocketAddr::from((self.options.place.host, self.ports.http));
         let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1))?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}Connection: close\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         let status = answer.split_whitespace().nth(1).and_then(|status| status.parse().ok());

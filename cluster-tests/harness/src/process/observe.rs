@@ -6,6 +6,7 @@
 use super::node::Node;
 use super::resp::Value;
 use super::wait::wait_until;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value as Json;
 use std::io;
 use std::str::FromStr;
@@ -43,9 +44,10 @@ impl Node {
         self.ask(command).shown()
     }
 
-    /// The status of the cluster as this node sees it. It needs no password.
-    pub(super) fn status_by_http(&self) -> io::Result<Json> {
-        let (code, body) = self.http("/status.json")?;
+    /// The status of the cluster as this node sees it, for `default` with this password.
+    pub(super) fn status_by_http(&self, password: &str) -> io::Result<Json> {
+        let login = BASE64_STANDARD.encode(format!("default:{password}"));
+        let (code, body) = self.http_with("/status.json", &format!("Authorization: Basic {login}\r\n"))?;
         let page = serde_json::from_str::<Json>(&body).map_err(|_| io::Error::other(format!("{code} {body}")));
         Ok(page?["cluster"].take())
     }

@@ -2,7 +2,7 @@
 
 use super::LIMIT;
 use super::passwords::{connect, log_in, restart};
-use cluster_tests::process::{Cluster, Node, run_larder, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeSite, run_larder, wait_until};
 use std::fs;
 use tempfile::TempDir;
 
@@ -44,7 +44,7 @@ fn an_outdated_file_changes_nothing_until_its_revision_is_raised() {
     let directory = tempfile::tempdir().unwrap();
     let file = write(&directory, "redis.conf", "requirepass first\nslowlog-max-len 1\n");
     let flags = ["--config", &file];
-    let mut cluster = Cluster::start(3, &flags);
+    let mut cluster = Cluster::start_with_password(vec![NodeSite::default(); 3], &flags, "first");
     let mut admin = log_in(&cluster[0], "first");
     for command in ["ACL SETUSER default >leaked <first", "ACL SETUSER app on >a"] {
         assert_eq!(admin.say(command), "OK");
@@ -77,10 +77,8 @@ fn an_outdated_file_changes_nothing_until_its_revision_is_raised() {
 fn status_shows_an_acl_file_that_differs_until_it_is_loaded() {
     let directory = tempfile::tempdir().unwrap();
     let file = write(&directory, "users.acl", "user app on >a\nuser removed on >r\n");
-    let flags = ["--aclfile", &file, "--requirepass", "admin"];
-    let mut cluster = Cluster::start(1, &flags);
+    let cluster = Cluster::start(1, &["--aclfile", &file, "--requirepass", "admin"]);
     write(&directory, "users.acl", "user app on >a\n");
-    restart(&mut cluster[0], &flags);
     wait_status(&cluster[0], "admin", |status| status.contains(&format!("aclfile {file} differs")));
     logins(&cluster, &["removed r"], &[]).unwrap();
     assert_eq!(log_in(&cluster[0], "admin").say("ACL LOAD"), "OK");
@@ -94,7 +92,7 @@ fn one_rollout_of_five_nodes_rotates_the_password_and_the_users() {
     let password = write(&directory, "password", "old\n");
     let users = write(&directory, "users.acl", "user app on >old\nuser removed on >r\n");
     let flags = ["--credentials-owner", "files", "--requirepass-file", &password, "--aclfile", &users];
-    let mut cluster = Cluster::start(5, &flags);
+    let mut cluster = Cluster::start_with_password(vec![NodeSite::default(); 5], &flags, "old");
     let (old, new) = (["old", "app old", "removed r"], ["new", "app new", "added a"]);
     let both = [old, new].concat();
     write(&directory, "password", "new\n");
@@ -182,4 +180,32 @@ fn commands_that_read_and_write_the_files_do_not_disturb_a_rotation() {
     assert_eq!(admin.say("CONFIG REWRITE"), "OK");
     restart(&mut cluster[0], &flags);
     wait_logins(&cluster, &["new"], &["old"]);
+}
+
+#[test]
+fn a_user_whose_line_has_left_the_acl_file_ends_with_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let list = |names: &[&str]| {
+        write(&directory, "users.acl", &String::from_iter(names.iter().map(|name| format!("user {name} on >p\n"))))
+    };
+    let flags = ["--aclfile", &list(&["stays", "first", "early"])];
+    let mut cluster = Cluster::start(3, &flags);
+    let record = cluster[1].data_dir().join("acl-file-users");
+    // As after an upgrade.
+    fs::remove_file(&record).unwrap();
+    list(&["stays", "first"]);
+    restart(&mut cluster[1], &flags);
+    logins(&cluster, &["early p"], &[]).unwrap();
+
+    list(&["stays", "first", "loaded"]);
+    assert_eq!([cluster[1].say("ACL LOAD"), cluster[1].say("ACL SETUSER made on >p")], ["OK"; 2]);
+    wait_until("the node has seen the line", LIMIT, || {
+        fs::read_to_string(&record).unwrap().contains("loaded").then_some(()).ok_or("it has not")
+    });
+    fs::remove_file(flags[1]).unwrap();
+    restart(&mut cluster[1], &flags);
+    logins(&cluster, &["stays p", "first p", "loaded p"], &[]).unwrap();
+    list(&["stays"]);
+    restart(&mut cluster[1], &flags);
+    wait_logins(&cluster, &["stays p", "made p"], &["first p", "loaded p"]);
 }

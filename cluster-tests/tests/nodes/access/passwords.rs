@@ -1,6 +1,6 @@
 //! One password for the whole cluster: at the client ports, and at the peer port where there is no cluster secret.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, View, run_larder, wait_until};
 use rustix::process::Signal;
 use std::path::Path;
 use std::time::Duration;
@@ -97,6 +97,55 @@ fn without_a_secret_only_a_node_with_the_password_joins() {
     let mut node = join(&cluster, directory.path(), "right", &["--requirepass", "sesame"]);
     node.wait_ready(LIMIT);
     assert_eq!(log_in(&node, "sesame").say("GET key"), "value");
+}
+
+#[test]
+fn a_default_user_with_few_rights_admits_no_node() {
+    let (directory, flags) = (tempfile::tempdir().unwrap(), ["--requirepass", "sesame"]);
+    let mut cluster = Cluster::start(2, &flags);
+    let mut admin = log_in(&cluster[0], "sesame");
+    assert_eq!([admin.say("ACL SETUSER admin on >pw ~* &* +@all"), admin.say("AUTH admin pw")], ["OK"; 2]);
+    for (name, rules, flags) in [("keys", "resetkeys ~app:*", &flags[..]), ("open", "nopass ~* -@admin", &[])] {
+        assert_eq!(admin.say(&format!("ACL SETUSER default {rules}")), "OK");
+        let mut node = join(&cluster, directory.path(), name, flags);
+        let (status, _) = wait_until("the node ends", LIMIT, || node.try_wait().ok_or("it runs"));
+        assert!(!status.success() && node.log().contains("LARDER_CLUSTER_SECRET"), "{}", node.log());
+    }
+    restart(&mut cluster[1], &flags);
+    assert_eq!(admin.say("ACL SETUSER default +@all resetpass >sesame"), "OK");
+    join(&cluster, directory.path(), "all", &flags).wait_ready(LIMIT);
+}
+
+#[test]
+fn passwords_leave_the_process_list_and_stay_in_force() {
+    let hidden = |pid: u32, shown: &str| {
+        wait_until("the password is masked", LIMIT, || {
+            let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap().replace('\0', " ");
+            (line.contains(shown) && !line.contains("sesame")).then_some(()).ok_or(line)
+        })
+    };
+    let one = Cluster::start(1, &["--requirepass", "sesame", "--user", "app", "on", ">sesame2"]);
+    hidden(one[0].pid().unwrap(), "--requirepass *** --user app on ***");
+    assert_eq!(connect(&one[0]).say("AUTH app sesame2"), "OK");
+    let mut watch = std::process::Command::new(cluster_tests::process::larder_binary());
+    watch.args(["status", "--watch", "--json", "-u", &format!("redis://:sesame@{}", one[0].address())]);
+    let mut watch = watch.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let mut status = String::new();
+    std::io::BufRead::read_line(&mut std::io::BufReader::new(watch.stdout.as_mut().unwrap()), &mut status).unwrap();
+    hidden(watch.id(), "redis://***@");
+    watch.kill().and_then(|()| watch.wait()).unwrap();
+    assert!(status.contains("\"nodes\""), "{status}");
+}
+
+#[test]
+fn status_names_the_nodes_at_which_a_renamed_command_is_open() {
+    let mut cluster = Cluster::start(2, &[]);
+    let flags = ["--rename-command", "FLUSHALL", "sesame"];
+    restart(&mut cluster[0], &flags);
+    let status = cluster[1].wait_for(View::Status, &format!("at {}: clients can call FLUSHALL,", cluster[1].address()));
+    assert!(!status.contains("sesame") && !cluster[1].say("LARDER STATUS JSON").contains("sesame"));
+    restart(&mut cluster[1], &flags);
+    cluster[0].wait_view(View::Status, "the nodes agree", |status| !status.contains("FLUSHALL"));
 }
 
 #[test]

@@ -117,6 +117,34 @@ fn a_user_logs_in_to_browse_keys_and_run_commands() {
     browser.sees("#login-wrong", "WRONGPASS");
 }
 
+#[test]
+fn with_a_password_and_no_token_the_data_needs_a_login() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster[0].connect().unwrap();
+    let users = ["ACL SETUSER app on >a ~* +@read", "ACL SETUSER ann on >pässword: +larder|status +ping"];
+    run_all(&mut client, &[&users[..], &["CONFIG SET requirepass secret"]].concat());
+    for page in ["status", "cluster", "history", "events", "keys"] {
+        assert_eq!(cluster[0].http(&format!("/{page}.json")).unwrap().0, 401, "{page}");
+    }
+    assert_eq!(["/metrics", "/readyz"].map(|path| cluster[0].http(path).unwrap().0), [200; 2]);
+    let Some(mut browser) = Browser::open(&cluster[0]) else { return };
+    browser.sees("#token", "requires a login");
+    browser.enter("#token-text", "wrong");
+    browser.sees("#token-wrong", "password is wrong");
+    assert_eq!(client.words("ACL LOG").unwrap().elements().len(), 1);
+    browser.fill("#token-name", "app");
+    browser.enter("#token-text", "a");
+    browser.sees("#token-wrong", "lacks the permission");
+    assert_eq!(browser.text("main"), "");
+    browser.fill("#token-name", "ann");
+    browser.enter("#token-text", "pässword:");
+    browser.sees("#health", "healthy");
+    browser.sees("#user", "ann");
+    browser.until("sessionStorage.length === 0");
+    browser.click("Log out");
+    browser.sees("#token", "requires a login");
+}
+
 /// Stores 150 keys `other:N`, and 7 keys `app:*`, whose collections have 250 elements.
 fn store_every_type(client: &mut Client) {
     let each = |words: fn(usize) -> String| (0..250).map(words).collect::<Vec<_>>().join(" ");

@@ -13,7 +13,7 @@ use larder_base::ids::NodeNo;
 use larder_base::topology::{HostPort, NodeInfo, Topology};
 use larder_base::users::Users;
 use larder_metadata::{MetadataGroup, MetadataState};
-use larder_peer::{PeerCertificates, Peers};
+use larder_peer::{PeerTls, Peers};
 use larder_persist::checkpoint::{CheckpointLoadProgress, Loading};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
@@ -73,10 +73,10 @@ impl Waiting {
         let _ = self.peers.set(Arc::downgrade(peers));
     }
 
-    /// Sets the certificates for new peer links, during startup and afterwards.
-    pub fn set_certificates(&self, certificates: Option<PeerCertificates>) {
+    /// Sets what new peer links use, during startup and afterwards.
+    pub fn set_tls(&self, tls: PeerTls) {
         if let Some(peers) = self.peers.get().and_then(Weak::upgrade) {
-            peers.set_certificates(certificates);
+            peers.set_tls(tls);
         }
     }
 

@@ -12,6 +12,7 @@ use crate::rpc::addresses::{MemberAddress, MemberAddresses};
 use crate::rpc::control::{AddressClaim, CheckStep, ControlReply, ControlRequest};
 use crate::rpc::own_address::{check_newcomer, is_on_one_machine};
 use crate::rpc::service;
+use crate::stats::PeerStats;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock;
@@ -231,10 +232,7 @@ impl ControlHandler {
                 Some(it) => it.serve_step(step).await,
                 None => ControlReply::Later("this node is starting".into()),
             },
-            ControlRequest::PeerStats => match &self.node {
-                Some(node) => ControlReply::PeerStats(Box::new(node.member.stats())),
-                None => ControlReply::Later("this node is starting".into()),
-            },
+            ControlRequest::PeerStats => self.stats(),
             ControlRequest::AwaitRevision(revision) => {
                 let Some(node) = &self.node else { return ControlReply::Later("this node is starting".into()) };
                 node.await_revision(revision).await;
@@ -249,6 +247,12 @@ impl ControlHandler {
             ControlRequest::Claim(claim) => self.answer_claim(&claim, &state),
             ControlRequest::Join(other) => self.join(other, &state),
         }
+    }
+
+    fn stats(&self) -> ControlReply {
+        let Some(node) = &self.node else { return ControlReply::Later("this node is starting".into()) };
+        let link_security = Some(super::link_security::report(node));
+        ControlReply::PeerStats(Box::new(PeerStats { link_security, ..node.member.stats() }))
     }
 
     fn answer_claim(&self, claim: &AddressClaim, state: &MetadataState) -> ControlReply {

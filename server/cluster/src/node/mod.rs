@@ -12,6 +12,7 @@
 pub mod admin;
 pub mod checkpointer;
 pub(crate) mod dispatcher;
+pub mod link_security;
 pub mod polling;
 mod protection;
 pub(crate) mod readiness;
@@ -38,7 +39,7 @@ use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_keyspace::compression::CompressionMode;
 use larder_metadata::{ClusterId, MetadataGroup, MetadataState, PeerRpc};
-use larder_peer::{Answers, ClusterSecret, Path, PeerCertificates, Peers, Request, Urgency, transfer_time};
+use larder_peer::{Answers, ClusterSecret, Path, PeerTls, Peers, Request, Urgency, transfer_time};
 use larder_persist::wal::SyncMode;
 use larder_replication::partition::MemoryBudget;
 use larder_replication::raft::{GroupCall, GroupRpc, Lane, PeerUnreachable};
@@ -83,8 +84,7 @@ pub struct ClusterConfig {
     /// `maxmemory` and `compression`, for loading the stored items.
     pub limit_bytes: u64,
     pub compression: CompressionMode,
-    /// For links over TLS.
-    pub certificates: Option<PeerCertificates>,
+    pub tls: PeerTls,
     /// The startup status that clients and operators see until the node has joined its cluster.
     pub waiting: Arc<Waiting>,
     /// The runtimes of the cores. The metadata group lives on the first.
@@ -256,6 +256,7 @@ impl ClusterNode {
     pub async fn poll_stats(&self) {
         let state = self.metadata.state();
         let others = polling::ask(self, &state).await;
-        *self.member.others.lock() = others;
+        self.member.others.lock().clone_from(&others);
+        link_security::update_record(self, &state, &others).await;
     }
 }

@@ -7,6 +7,7 @@
 //! The node serves nothing before the last step.
 
 use super::dispatcher::PeerDispatcher;
+use super::link_security::{RecordedPolicy, check_founder, check_member};
 use super::rotation::{agree_with_members, agree_with_seeds};
 use super::{ClusterConfig, ClusterNode, GroupLink, MetadataLink};
 use crate::error::ClusterError;
@@ -19,7 +20,6 @@ use crate::membership::discovery::Discovery;
 use crate::membership::identity::{ClusterMembership, DataDir};
 use crate::membership::join::{confirmed, is_registered, others, register, until_state};
 use crate::membership::late_network::{self, MissingAddress};
-use crate::membership::link_keys::link_keys;
 use crate::membership::seeds;
 use crate::membership::startup_status::Stage;
 use crate::replicas::manager::Spawn;
@@ -125,7 +125,7 @@ impl Startup {
             version: who.version.clone(),
         };
         let peers = Peers::new(config.secret.clone(), who.clone(), config.cores.clone());
-        peers.set_certificates(config.certificates.clone());
+        peers.set_tls(config.tls.clone());
         config.waiting.set_peers(&peers);
         for listener in listeners {
             tokio::spawn(Arc::clone(&peers).listen(listener).boxed());
@@ -145,8 +145,8 @@ impl Startup {
         {
             return Err(ClusterError::NoPeerPort);
         }
-        let states = metadata.subscribe();
-        starting.peers.set_cluster_keys(Box::new(move |own| link_keys(&states.borrow(), membership.no, own)));
+        check_member(&starting.config, &metadata.state(), membership.no)?;
+        starting.peers.set_cluster_policy(RecordedPolicy { states: metadata.subscribe(), me: membership.no });
         starting.config.waiting.set_metadata(&metadata);
         let ClusterConfig { join, listening, .. } = &starting.config;
         let missing = late_network::wait(&starting.peers, join, listening, &metadata.state(), membership.no).await;
@@ -185,10 +185,11 @@ impl Startup {
                     .await?
             }
         };
-        Ok(match joined {
-            Some(membership) => (StartKind::Joined, membership),
-            None => (StartKind::Founder, ClusterMembership { cluster: random()?, no: NodeNo(1) }),
-        })
+        if let Some(membership) = joined {
+            return Ok((StartKind::Joined, membership));
+        }
+        check_founder(&self.peers.tls())?;
+        Ok((StartKind::Founder, ClusterMembership { cluster: random()?, no: NodeNo(1) }))
     }
 
     async fn open_metadata(&mut self, origin: StartKind, me: NodeNo) -> Result<MetadataGroup, ClusterError> {
@@ -254,6 +255,9 @@ impl Startup {
             config.data_dir.set_membership(Some(membership))?;
             // Before any other node can register, so that this one gets number 1.
             metadata.propose(MetadataCommand::RegisterNode(registration.clone())).await?;
+            if peers.tls().mode.is_none() {
+                metadata.propose(MetadataCommand::RecordTls { is_required: true, last_node: membership.no }).await?;
+            }
             if !config.initial_settings.is_empty() {
                 let settings = config.initial_settings.clone();
                 metadata.propose(MetadataCommand::SetClusterSettings { settings, only_new: true }).await?;

@@ -47,7 +47,7 @@ impl Access {
         self.own_passwords.write().retain(|other| *other != digest);
     }
 
-    pub(crate) fn is_own_password(&self, password: &[u8]) -> bool {
+    pub fn is_own_password(&self, password: &[u8]) -> bool {
         let passwords = self.own_passwords.read();
         !passwords.is_empty() && passwords.contains(&Sha256::digest(password).into())
     }

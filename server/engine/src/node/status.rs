@@ -163,6 +163,12 @@ pub struct NodeReport {
     /// What its cluster and Sentinel clients need, now or once the upgrade is finished.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<String>,
+    /// What is wrong with the TLS of its links, although it has a certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_warning: Option<String>,
+    /// The commands that `rename-command` hides there, by their original names. `None` from version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renamed: Option<Vec<String>>,
     /// Its setting `maxmemory`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxmemory: Option<u64>,

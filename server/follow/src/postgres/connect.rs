@@ -1,11 +1,11 @@
 //! Opens a connection: tries each host, each of its addresses, and the transports that `sslmode` allows.
 
-use super::certificate::Certificate;
 use super::login::Channel;
 use super::source::{Host, Source, Target};
 use super::tls::SslMode;
 use super::{Connection, SETTINGS, Socket, password_file};
 use crate::Error;
+use crate::verification::certificate::Certificate;
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use rustls::pki_types::ServerName;

@@ -1,8 +1,8 @@
 //! Fuzz targets for the decoders of what Postgres sends. Each panics if a guarantee is broken.
 
-use super::certificate::Certificate;
-use super::verifier::Verifier;
 use crate::pgoutput::Message;
+use crate::verification::certificate::Certificate;
+use crate::verification::{HostCheck, Verifier};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use std::time::Duration;
@@ -22,7 +22,11 @@ pub fn certificate(input: &[u8]) {
     let chain = [CertificateDer::from(input.to_vec())];
     let name = ServerName::try_from(HOST).expect("a valid name");
     let accepts = |roots: &[CertificateDer<'static>], host: Option<&str>| {
-        let verifier = Verifier { roots: Some(roots.to_vec()), host: host.map(String::from), algorithms };
+        let verifier = Verifier {
+            roots: Some(roots.to_vec()),
+            host: host.map_or(HostCheck::Off, |host| HostCheck::Only(host.into())),
+            algorithms,
+        };
         verifier.verify_server_cert(&chain[0], &chain, &name, &[], UnixTime::since_unix_epoch(NOW)).is_ok()
     };
     assert!(!accepts(&[], None), "a certificate is trusted without a root");

@@ -3,7 +3,6 @@
 //! `postgres-protocol` encodes the requests and computes the logins. The client built on it, `tokio-postgres`, cannot
 //! replicate, and the crates that can would bring a second TLS setup.
 
-mod certificate;
 mod connect;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -12,7 +11,6 @@ mod parameters;
 mod password_file;
 mod source;
 mod tls;
-mod verifier;
 
 pub use source::Source;
 

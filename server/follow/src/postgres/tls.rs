@@ -1,8 +1,8 @@
 //! The TLS configuration for `sslmode` and its related parameters.
 
-use super::certificate::Certificate;
 use super::parameters::Parameters;
-use super::verifier::Verifier;
+use crate::verification::certificate::Certificate;
+use crate::verification::{HostCheck, Verifier};
 use larder_client::crypto_provider;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::kx_group::SECP384R1;
@@ -82,7 +82,11 @@ impl TlsPolicy {
             Some(path) => Some(certificates(path)?),
             None => host.is_some().then(|| rustls_native_certs::load_native_certs().certs),
         };
-        let verifier = Arc::new(Verifier { roots, host, algorithms: provider.signature_verification_algorithms });
+        let verifier = Arc::new(Verifier {
+            roots,
+            host: host.map_or(HostCheck::Off, HostCheck::Only),
+            algorithms: provider.signature_verification_algorithms,
+        });
         let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&self.versions);
         let builder =
             builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);

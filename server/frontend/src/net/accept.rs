@@ -7,7 +7,7 @@ use super::tls_detection::TlsDetector;
 use super::{entry_rules, operators, proxy_protocol, time_slices};
 use larder_engine::client::PortKind;
 use larder_engine::client::address::Address;
-use larder_telemetry::WarningLimiter;
+use larder_telemetry::{WarningLimiter, after_failed_accept};
 use socket2::{Domain, Protocol, SockRef, TcpKeepalive, Type};
 use std::io;
 use std::net::SocketAddr;
@@ -24,8 +24,6 @@ pub const BACKLOG: i32 = 16_384;
 const AT_ONCE: u64 = 32;
 /// While more clients than this wait for their turn on the core, so do new connections.
 const WAITING_MAX: usize = 512;
-/// Pause after accept has failed, as when there are no file descriptors left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Unanswered keepalive probes after which a client counts as gone, as in Redis. The system's own default is 9.
 const KEEPALIVE_PROBES: u32 = 3;
 
@@ -194,7 +192,6 @@ pub(super) async fn accept(
     certificates: Option<Arc<Certificates>>,
     is_plain: bool,
 ) {
-    static FAILED: WarningLimiter = WarningLimiter::new();
     for number in 1..=u64::MAX {
         if number.is_multiple_of(AT_ONCE) {
             give_way().await;
@@ -210,12 +207,7 @@ pub(super) async fn accept(
                     way.begin(&shared, stream, peer);
                 }
             }
-            Err(error) => {
-                if let Some(silent) = FAILED.may_repeat() {
-                    tracing::warn!(%error, silent, "accepting a connection failed");
-                }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
+            Err(error) => after_failed_accept("client", &error).await,
         }
     }
 }
@@ -295,11 +287,20 @@ fn admit(
     let node = &shared.dispatcher.node;
     let stats = node.stats();
     stats.connections_received.add(1);
+    let tls_detection =
+        certificates.map(|certificates| TlsDetector { certificates, handshakes: Arc::clone(&shared.handshakes) });
     if entry_rules::is_full(&**node) {
         if !service.is_memcached
             && let Some(place) = shared.operators.take(peer)
         {
-            tokio::spawn(operators::serve(Arc::clone(shared), stream, peer.clone(), service.kind, place));
+            tokio::spawn(operators::serve(
+                Arc::clone(shared),
+                stream,
+                peer.clone(),
+                service.kind,
+                tls_detection,
+                place,
+            ));
             return Ok(());
         }
         stats.connections_rejected.add(1);
@@ -312,8 +313,6 @@ fn admit(
         return Ok(());
     }
     let local = prepare(shared, stream.tcp(), peer)?;
-    let tls_detection =
-        certificates.map(|certificates| TlsDetector { certificates, handshakes: Arc::clone(&shared.handshakes) });
     shared.open(stream, peer.clone(), local, service, false, tls_detection)?;
     Ok(())
 }

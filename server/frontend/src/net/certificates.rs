@@ -1,17 +1,20 @@
 //! The node's TLS certificates, which can be reloaded at run time.
 
-use super::client_certificates::NotingVerifier;
+use super::cipher_suites::{self, allowed_cryptography};
+use super::client_certificates::{NotingVerifier, first_end};
+use super::resumption;
 use super::tls::Tls;
 use larder_base::clock;
 use larder_base::clock::UnixMs;
-use larder_client::{AnyName, crypto_provider};
+use larder_client::AnyName;
 use larder_config::{Rotation, Secret, SettingName, Settings, setting};
-use larder_peer::{PeerCertificates, TlsMode};
+use larder_peer::{PeerCertificates, PeerTls, TlsMode};
 use parking_lot::RwLock;
-use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, ServerConnection};
 use std::io;
@@ -39,7 +42,7 @@ struct TlsConfigs {
     replaced: Vec<Vec<u8>>,
     /// For the HTTP port, which asks for no certificates.
     http: Arc<ServerConfig>,
-    peers: Option<PeerCertificates>,
+    peers: PeerTls,
     ends_ms: Vec<(SettingName, UnixMs)>,
 }
 
@@ -50,14 +53,17 @@ struct ClientPolicy {
     authorities: Vec<Vec<u8>>,
     /// The value of `tls-auth-clients`.
     wanted: String,
+    provider: Arc<CryptoProvider>,
+    /// The value of `tls-session-caching`.
+    resumes: bool,
 }
 
 impl ClientPolicy {
     /// The configuration that also trusts the CA certificates `replaced`.
     fn config(&self, replaced: &[Vec<u8>]) -> Result<Arc<ServerConfig>, String> {
-        let (Self { own, authorities, wanted }, provider) = (self, crypto_provider());
+        let Self { own, authorities, wanted, provider, resumes } = self;
         if wanted == "no" {
-            return own.server(&provider, None);
+            return own.server(provider, None, *resumes);
         }
         if authorities.is_empty() {
             let file = FILES[2];
@@ -67,8 +73,9 @@ impl ClientPolicy {
         }
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.iter().chain(replaced).map(|der| CertificateDer::from(&der[..])));
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
-        own.server(&provider, Some(if wanted == "optional" { verifier.allow_unauthenticated() } else { verifier }))
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
+        let verifier = if wanted == "optional" { verifier.allow_unauthenticated() } else { verifier };
+        own.server(provider, Some(verifier), *resumes)
     }
 }
 
@@ -125,6 +132,10 @@ impl Certificates {
             }
         }
         new.trust_replaced(settings)?;
+        // Other nodes may require TLS, and would refuse every new link. Status reports the obstacle.
+        if new.peers.mode.is_none() && new.peers.obstacle.is_some() {
+            new.peers.certificates = current.0.peers.certificates.take().or(new.peers.certificates);
+        }
         current.0 = new;
         Ok(true)
     }
@@ -134,8 +145,8 @@ impl Certificates {
         Arc::clone(&self.current.read().0.http)
     }
 
-    /// The configuration for peer links, if a CA is configured.
-    pub fn peers(&self) -> Option<PeerCertificates> {
+    /// The configuration for peer links.
+    pub fn peers(&self) -> PeerTls {
         self.current.read().0.peers.clone()
     }
 
@@ -154,8 +165,10 @@ impl Certificates {
 
 fn version(settings: &Settings) -> Version {
     let changed = |path: &String| std::fs::metadata(path).and_then(|file| Ok((file.ino(), file.modified()?))).ok();
-    let others = [setting!("tls-auth-clients"), setting!("tls-cluster")];
-    let files = FILES.into_iter().chain(CLIENT_FILES).chain(others).map(|name| settings.get(name));
+    let others = [setting!("tls-auth-clients"), setting!("tls-cluster"), setting!("tls-session-caching")];
+    let names = FILES.into_iter().chain(CLIENT_FILES).chain(others).chain(cipher_suites::SETTINGS);
+    // The default of `tls-cluster` changes by itself.
+    let files = names.map(|name| if settings.is_given(name) { settings.get(name) } else { String::new() });
     files.map(|path| (path.clone(), changed(&path))).collect()
 }
 
@@ -163,7 +176,7 @@ fn read(settings: &Settings) -> Result<TlsConfigs, String> {
     let own = CertifiedKey::read(settings, [FILES[0], FILES[1]])?;
     let has_client_files = CLIENT_FILES.into_iter().any(|name| settings.text(name).is_some());
     let as_client = has_client_files.then(|| CertifiedKey::read(settings, CLIENT_FILES)).transpose()?;
-    let provider = crypto_provider();
+    let provider = allowed_cryptography(settings)?;
     let mut ends_ms: Vec<_> = [&own].into_iter().chain(&as_client).map(|own| (own.files[0], own.end_ms)).collect();
     let mut in_der = Vec::new();
     let authorities = match settings.text(FILES[2]) {
@@ -176,25 +189,47 @@ fn read(settings: &Settings) -> Result<TlsConfigs, String> {
             Some(roots)
         }
     };
-    let policy = ClientPolicy { own, authorities: in_der, wanted: settings.get(setting!("tls-auth-clients")) };
-    let (clients, own) = (policy.config(&[])?, &policy.own);
-    let verifier = |roots| WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
-    let tls_cluster = match settings.get(setting!("tls-cluster")).as_str() {
+    let mode = settings.is_given(setting!("tls-cluster")).then(|| match &settings.get(setting!("tls-cluster"))[..] {
         "yes" => TlsMode::Yes,
         "optional" => TlsMode::Optional,
         _ => TlsMode::No,
-    };
+    });
     let peers = match &authorities {
-        Some(roots) => Some(PeerCertificates {
-            server: own.server(&provider, Some(verifier(Arc::clone(roots))))?,
-            client: as_client.as_ref().unwrap_or(own).client(&provider, roots)?,
-            wanted: tls_cluster,
-        }),
-        None if tls_cluster == TlsMode::No => None,
+        Some(roots) => PeerTls { mode, ..for_peers(&own, as_client.as_ref().unwrap_or(&own), &provider, roots)? },
+        None if mode.is_none_or(|mode| mode == TlsMode::No) => {
+            PeerTls { certificates: None, mode, obstacle: Some(format!("{} is not set", FILES[2])) }
+        }
         None => return Err(format!("tls-cluster needs {}, the CA of the nodes' certificates", FILES[2])),
     };
-    let http = own.server(&provider, None)?;
-    Ok(TlsConfigs { clients, policy, replaced: Vec::new(), http, peers, ends_ms })
+    let (wanted, resumes) =
+        (settings.get(setting!("tls-auth-clients")), settings.get(setting!("tls-session-caching")) == "yes");
+    let http = own.server(&provider, None, resumes)?;
+    let policy = ClientPolicy { own, authorities: in_der, wanted, provider, resumes };
+    Ok(TlsConfigs { clients: policy.config(&[])?, policy, replaced: Vec::new(), http, peers, ends_ms })
+}
+
+/// The configuration for peer links. It verifies the node's own certificates as another node would. Links last long,
+/// and resume no sessions.
+fn for_peers(
+    own: &CertifiedKey,
+    as_client: &CertifiedKey,
+    provider: &Arc<CryptoProvider>,
+    roots: &Arc<RootCertStore>,
+) -> Result<PeerTls, String> {
+    let of_clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider));
+    let of_servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build();
+    let of_servers = AnyName::new(of_servers.map_err(|error| error.to_string())?);
+    let (name, now) = (ServerName::from(std::net::Ipv4Addr::LOCALHOST), UnixTime::now());
+    let as_server = of_servers.verify_server_cert(&own.chain[0], &own.chain[1..], &name, &[], now).err();
+    let verifier = of_clients.clone().build().map_err(|error| error.to_string())?;
+    let dialing = verifier.verify_client_cert(&as_client.chain[0], &as_client.chain[1..], now).err();
+    let explain = |key: &CertifiedKey, role, error| {
+        format!("{} does not accept {} for a {role} ({error})", FILES[2], key.files[0])
+    };
+    let obstacle = as_server.map(|error| explain(own, "server", error));
+    let obstacle = obstacle.or_else(|| dialing.map(|error| explain(as_client, "client", error)));
+    let (server, client) = (own.server(provider, Some(of_clients), false)?, as_client.client(provider, of_servers)?);
+    Ok(PeerTls { certificates: Some(PeerCertificates { server, client }), mode: None, obstacle })
 }
 
 /// The node's certificate chain and private key.
@@ -223,7 +258,7 @@ impl CertifiedKey {
                 error => format!("{} {key}: {}", files[1], unreadable(&error)),
             }
         })?;
-        let end_ms = first_end(&chain).map_err(|error| format!("{} {certificate}: {error}", files[0]))?;
+        let end_ms = own_end(&chain).map_err(|error| format!("{} {certificate}: {error}", files[0]))?;
         Ok(Self { chain, key, files, end_ms })
     }
 
@@ -236,6 +271,7 @@ impl CertifiedKey {
         &self,
         provider: &Arc<CryptoProvider>,
         verifier: Option<ClientCertVerifierBuilder>,
+        resumes: bool,
     ) -> Result<Arc<ServerConfig>, String> {
         let builder = ServerConfig::builder_with_provider(Arc::clone(provider)).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| error.to_string())?;
@@ -249,23 +285,26 @@ impl CertifiedKey {
         let mut config = builder
             .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(|error| self.unmatched(&error))?;
+        let key =
+            provider.key_provider.load_private_key(self.key.clone_key()).map_err(|error| self.unmatched(&error))?;
+        if !provider.cipher_suites.iter().any(|suite| suite.usable_for_signature_algorithm(key.algorithm())) {
+            return Err(format!("tls-ciphers allows no cipher suite for the key in {}", self.files[1]));
+        }
         // Use the server's order, since most clients prefer the most expensive cipher suite.
         config.ignore_client_order = true;
-        // Session tickets let returning clients skip the certificate exchange.
-        config.ticketer = rustls::crypto::ring::Ticketer::new().map_err(|error| error.to_string())?;
+        resumption::configure(&mut config, resumes).map_err(|error| error.to_string())?;
         Ok(Arc::new(config))
     }
 
     /// The configuration for connections to other nodes.
-    fn client(&self, provider: &Arc<CryptoProvider>, roots: &Arc<RootCertStore>) -> Result<Arc<ClientConfig>, String> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build();
-        let verifier = AnyName::new(verifier.map_err(|error| error.to_string())?);
+    fn client(&self, provider: &Arc<CryptoProvider>, verifier: AnyName) -> Result<Arc<ClientConfig>, String> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(provider)).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| error.to_string())?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let config = builder
+        let mut config = builder
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
             .map_err(|error| self.unmatched(&error))?;
+        config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }
 }
@@ -281,7 +320,7 @@ fn unreadable(error: &pem::Error) -> String {
 /// Checks the CA certificates of a file, and returns their earliest expiry time too.
 fn authorities(path: &str, all: Vec<CertificateDer<'static>>) -> Result<(Arc<RootCertStore>, UnixMs), String> {
     let about = |error: String| format!("{} {path}: {error}", FILES[2]);
-    let end_ms = all.iter().map(|authority| end_of(authority)).min().unwrap_or(Ok(0)).map_err(about)?;
+    let end_ms = first_end(&all).map_err(about)?;
     let mut roots = RootCertStore::empty();
     for authority in all {
         roots.add(authority).map_err(|error| about(error.to_string()))?;
@@ -290,17 +329,12 @@ fn authorities(path: &str, all: Vec<CertificateDer<'static>>) -> Result<(Arc<Roo
 }
 
 /// The earliest expiry time in a node's chain.
-fn first_end(chain: &[CertificateDer<'_>]) -> Result<UnixMs, String> {
+fn own_end(chain: &[CertificateDer<'_>]) -> Result<UnixMs, String> {
     let own = x509_cert::Certificate::from_der(&chain[0]).map_err(|error| error.to_string())?;
     if own.tbs_certificate().version() != x509_cert::Version::V3 {
         return Err("clients accept certificates of version 3 alone, which openssl makes with -extfile".to_owned());
     }
-    chain.iter().map(|certificate| end_of(certificate)).min().unwrap_or(Ok(0))
-}
-
-fn end_of(certificate: &CertificateDer<'_>) -> Result<UnixMs, String> {
-    let certificate = x509_cert::Certificate::from_der(certificate).map_err(|error| error.to_string())?;
-    Ok(certificate.tbs_certificate().validity().not_after.to_unix_duration().as_millis() as UnixMs)
+    first_end(chain)
 }
 
 fn certificates(name: SettingName, path: &str) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -1,5 +1,7 @@
-//! Client certificates: their common names, and the subjects of refused ones for the log.
+//! Client certificates: their common names and expiry times, and the subjects of refused ones for the log.
 
+use super::resumption::set_session_end;
+use larder_base::clock::UnixMs;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -33,6 +35,14 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     is_text.then(|| name.value.value().to_vec())
 }
 
+/// The earliest expiry time of some certificates.
+pub(super) fn first_end<'a>(all: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Result<UnixMs, String> {
+    all.into_iter().try_fold(UnixMs::MAX, |first_ms, der| {
+        let certificate = x509_cert::Certificate::from_der(der).map_err(|error| error.to_string())?;
+        Ok(first_ms.min(certificate.tbs_certificate().validity().not_after.to_unix_duration().as_millis() as UnixMs))
+    })
+}
+
 fn subject(certificate: &CertificateDer<'_>) -> String {
     let Ok(known) = x509_cert::Certificate::from_der(certificate) else { return "unreadable".to_owned() };
     let subject = known.tbs_certificate().subject().to_string();
@@ -43,7 +53,7 @@ fn subject(certificate: &CertificateDer<'_>) -> String {
     }
 }
 
-/// Delegates to another verifier, and records the subject of each refused certificate.
+/// Delegates to another verifier, and records the subject of a refused certificate, or the end of an accepted one.
 #[derive(Debug)]
 pub(super) struct NotingVerifier(pub Arc<dyn ClientCertVerifier>);
 
@@ -67,8 +77,9 @@ impl ClientCertVerifier for NotingVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.0.verify_client_cert(end_entity, intermediates, now);
-        if verified.is_err() {
-            REFUSED.set(Some(subject(end_entity)));
+        match verified {
+            Ok(_) => set_session_end(first_end(intermediates.iter().chain([end_entity])).unwrap_or(0)),
+            Err(_) => REFUSED.set(Some(subject(end_entity))),
         }
         verified
     }

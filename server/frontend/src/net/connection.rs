@@ -217,8 +217,9 @@ impl Connection {
             self.executor.take_certificate(stream.client_name());
             secured
         } else {
+            let passed = TlsDetector::pass_plain(stream, &buffers.input, &self.client, &*self.node);
             self.connection_io.buffers = Some(buffers);
-            TlsDetector::pass_plain(stream, &self.client, &*self.node)
+            passed
         };
         passed.map_err(|error| {
             larder_base::debug!(client = self.client.id, %error, "a client was not admitted");

@@ -1,5 +1,6 @@
 //! The conditions for a new client, which the client ports and the dashboard's console both check.
 
+use larder_base::feature_level::FeatureLevel;
 use larder_config::setting;
 use larder_engine::node::NodePort;
 use larder_engine::services::access;
@@ -17,4 +18,9 @@ pub fn is_protected(node: &dyn NodePort) -> bool {
 /// Whether clients on other machines must use TLS.
 pub fn requires_tls(node: &dyn NodePort) -> bool {
     node.settings().get(setting!("tls-required")) == "yes"
+}
+
+/// Whether clients on this machine must, too.
+pub fn is_tls_only(node: &dyn NodePort) -> bool {
+    node.settings().is_tls_only() && !node.settings().awaits_level(FeatureLevel::GUARDED_PORTS)
 }

@@ -7,6 +7,7 @@
 use super::accept::{TOO_MANY, prepare};
 use super::server::ServerState;
 use super::socket::Socket;
+use super::tls_detection::TlsDetector;
 use larder_base::clock;
 use larder_engine::client::address::Address;
 use larder_engine::client::{Activity, PortKind};
@@ -46,6 +47,7 @@ pub(super) async fn serve(
     mut stream: Socket,
     peer: Address,
     kind: PortKind,
+    tls_detection: Option<TlsDetector>,
     place: OwnedSemaphorePermit,
 ) -> io::Result<()> {
     if tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.first_byte()).await.is_err() {
@@ -54,7 +56,7 @@ pub(super) async fn serve(
         return Ok(());
     }
     let local = prepare(&shared, stream.tcp(), &peer)?;
-    let client = shared.open(stream, peer, local, kind.into(), true, None)?;
+    let client = shared.open(stream, peer, local, kind.into(), true, tls_detection)?;
     while shared.dispatcher.node.clients().find(client.id).is_some() {
         if client.idle_ms(clock::boot_ms()) > IDLE_MS_MAX && client.activity() != Activity::Working {
             client.kill();

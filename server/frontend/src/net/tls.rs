@@ -4,7 +4,9 @@
 //! all connections of a core share, since rustls itself asks for no more than 4 KiB at a time.
 
 use super::client_certificates::common_name;
+use super::resumption::with_session;
 use bytes::BytesMut;
+use larder_base::clock::UnixMs;
 use rustls::ServerConnection;
 use std::cell::RefCell;
 use std::io::{self, BufRead, ErrorKind, IoSlice, Write};
@@ -27,6 +29,8 @@ pub(super) struct Tls {
     /// Decrypted bytes that wait to be taken: those that came with the end of the handshake.
     plain_bytes: usize,
     has_ended: bool,
+    /// Until when the session may be resumed.
+    session_end_ms: UnixMs,
 }
 
 /// Passes records to a socket.
@@ -57,7 +61,7 @@ pub(super) fn try_send(tcp: &TcpStream, records: &[IoSlice<'_>]) -> io::Result<u
 
 impl Tls {
     pub fn new(connection: ServerConnection) -> Self {
-        Self { connection, plain_bytes: 0, has_ended: false }
+        Self { connection, plain_bytes: 0, has_ended: false, session_end_ms: UnixMs::MAX }
     }
 
     /// Whether the handshake is still in progress.
@@ -73,7 +77,9 @@ impl Tls {
     /// Processes handshake records, and any application data that came with them.
     pub fn feed(&mut self, mut records: &[u8]) -> io::Result<()> {
         while !records.is_empty() && !self.has_ended {
-            self.process(&mut records)?;
+            let mut end_ms = self.session_end_ms;
+            with_session(&mut end_ms, || self.process(&mut records))?;
+            self.session_end_ms = end_ms;
         }
         Ok(())
     }

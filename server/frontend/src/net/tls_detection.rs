@@ -6,13 +6,14 @@ use super::handshakes::Handshakes;
 use super::socket::Socket;
 use larder_engine::client::Client;
 use larder_engine::node::NodePort;
+use larder_protocol::{CommandBatch, RequestDecoder};
 use std::io;
 use std::sync::Arc;
 
 /// The first byte of a TLS handshake. No command starts with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-const WANTS_TLS: &[u8] = b"-DENIED this port wants TLS (tls-required)\r\n";
+const WANTS_TLS: &[u8] = b"-DENIED this port wants TLS (tls-required, or port 0)\r\n";
 
 /// The certificates and handshake threads that a connection needs to start TLS.
 pub(super) struct TlsDetector {
@@ -40,12 +41,21 @@ impl TlsDetector {
         Ok(())
     }
 
-    /// Refuses a plaintext client if TLS is required, unless it is on this machine.
-    pub fn pass_plain(stream: &mut Socket, client: &Client, node: &dyn NodePort) -> io::Result<()> {
-        if entry_rules::requires_tls(node) && !client.address.is_local() {
+    /// Refuses a plaintext client that has sent `input`, if it must use TLS.
+    pub fn pass_plain(stream: &mut Socket, input: &[u8], client: &Client, node: &dyn NodePort) -> io::Result<()> {
+        let is_exempt = || client.address.is_local() && !entry_rules::is_tls_only(node) || is_own(input, node);
+        if entry_rules::requires_tls(node) && !is_exempt() {
             let _ = stream.try_write(WANTS_TLS);
             return Err(io::Error::other("the client does not use TLS"));
         }
         Ok(())
     }
+}
+
+/// Whether a connection begins by logging in with an internal password, as those of REPLICAOF and SYNC do. They may
+/// have no certificate that the node accepts.
+fn is_own(input: &[u8], node: &dyn NodePort) -> bool {
+    let mut batch = CommandBatch::default();
+    RequestDecoder::default().decode(input, &mut batch, 1).is_ok()
+        && batch.iter(input).any(|args| args.iter().any(|word| node.clients().access.is_own_password(word)))
 }

@@ -1,6 +1,7 @@
 //! Puts the password and the users in a node's files into force, and keeps comparing them with the cluster's (decision
 //! 0056).
 
+mod acl_record;
 mod files;
 mod findings;
 mod rules;
@@ -8,6 +9,7 @@ mod rules;
 mod tests;
 
 use super::node::Node;
+use acl_record::AclRecord;
 use files::Files;
 use findings::Finding;
 use futures::FutureExt;
@@ -19,6 +21,7 @@ use larder_engine::services::access;
 use larder_metadata::MetadataState;
 use larder_tools::{Outcome, failed, misconfigured};
 use rules::{Comparison, Plan};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -49,7 +52,10 @@ pub(super) async fn start(node: &Arc<Node>, is_restart: bool) -> Outcome {
     access::install(&**node, &node.users());
     let channels = change::may_use_channels(&**node);
     let files = Files::read(&node.settings, channels, &Files::default());
+    let data_dir = PathBuf::from(node.settings.get(setting!("data-dir")));
     let mut watcher = Watcher {
+        record: AclRecord::load(&data_dir).map_err(failed)?,
+        data_dir,
         node: Arc::clone(node),
         channels,
         started: files.clone(),
@@ -64,8 +70,12 @@ pub(super) async fn start(node: &Arc<Node>, is_restart: bool) -> Outcome {
     }
     let has_older_files = node.cluster.has_older_files();
     let lines = user_lines::Start::load(&**node, is_restart, has_older_files).map_err(failed)?;
+    // User numbers from before the node has joined are those of another cluster.
+    let earlier = if is_restart { watcher.record.clone() } else { AclRecord::default() };
+    // A start with an invalid or outdated file deletes nobody, and leaves that to a later one.
+    let is_undecided = watcher.files.error.is_some() || comparison.is_older();
     // Below feature level 3 no start has recorded a password, so this one cannot have changed it.
-    let decide = |comparison: &Comparison<'_>| comparison.at_start(&lines, is_restart && !has_older_files);
+    let decide = |comparison: &Comparison<'_>| comparison.at_start(&lines, &earlier, is_restart && !has_older_files);
     // A declaration that changes nothing can follow later.
     if let Err(why) = watcher.propose(decide).await
         && (comparison.is_newer() || decide(&comparison).is_some_and(|plan| plan.update.change.is_some()))
@@ -73,6 +83,7 @@ pub(super) async fn start(node: &Arc<Node>, is_restart: bool) -> Outcome {
         return Err(failed(format!("the configured password and users cannot be put into force: {why}")));
     }
     lines.save(&**node).map_err(failed)?;
+    watcher.record_acl_file(if is_undecided { earlier } else { AclRecord::default() }, true).map_err(failed)?;
     // The watcher tries again after a failure.
     let _ = watcher.reconcile().await;
     acl::password::started(&**node);
@@ -87,6 +98,9 @@ struct Watcher {
     channels: bool,
     started: Files,
     files: Files,
+    data_dir: PathBuf,
+    /// As it is on disk.
+    record: AclRecord,
     /// Since when a rollout waits only for `credentials-grace`.
     rolled_out: Option<Instant>,
     logged: Vec<Finding>,
@@ -142,6 +156,16 @@ impl Watcher {
             }
         }
         self.log_findings();
+        self.record_acl_file(self.record.clone(), false)
+    }
+
+    /// Stores `record`, with the users of the ACL file added.
+    fn record_acl_file(&mut self, mut record: AclRecord, is_start: bool) -> Result<(), String> {
+        record.add(&self.files, &self.node.users(), is_start);
+        if record != self.record {
+            record.save(&self.data_dir)?;
+            self.record = record;
+        }
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! How the files of a node change the cluster's users. These decisions use no clock and no I/O.
 
+use super::acl_record::AclRecord;
 use super::files::Files;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, UserNo};
@@ -152,12 +153,13 @@ impl Comparison<'_> {
     }
 
     /// What a start changes. `is_restart`: an earlier start of the node could have recorded a password.
-    pub fn at_start(&self, lines: &user_lines::Start, is_restart: bool) -> Option<Plan> {
+    pub fn at_start(&self, lines: &user_lines::Start, record: &AclRecord, is_restart: bool) -> Option<Plan> {
         let (before, mut users) = (&self.state.users, self.state.users.clone());
         let follows_edits = !self.is_owner() && !self.is_older();
         let wanted = if self.is_newer() { self.described(before) } else { self.allowed() };
         if follows_edits {
             self.apply_edits(&mut users, lines);
+            record.delete_dropped(self.files, &mut users);
             if self.is_newer() {
                 self.replace(&mut users, &wanted, self.files.acl_text.is_some());
             }

@@ -1,5 +1,6 @@
 //! The rules together with the metadata state machine, without processes.
 
+use super::acl_record::AclRecord;
 use super::files::Files;
 use super::rules::{Comparison, Plan, in_force};
 use larder_base::feature_level::FeatureLevel;
@@ -27,6 +28,7 @@ struct Node {
     started: Files,
     files: Files,
     lines: Option<user_lines::Start>,
+    record: AclRecord,
 }
 
 struct Cluster {
@@ -70,7 +72,10 @@ impl Cluster {
         if at < self.nodes.len() {
             self.state.nodes.get_mut(&self.nodes.remove(at).no).unwrap().replaced = true;
         }
-        self.nodes.insert(at, Node { no, started: files.clone(), files: files.clone(), lines: None });
+        self.nodes.insert(
+            at,
+            Node { no, started: files.clone(), files: files.clone(), lines: None, record: AclRecord::default() },
+        );
         self.restart(at, files);
     }
 
@@ -109,7 +114,9 @@ impl Cluster {
         (node.started, node.files) = (files.clone(), files.clone());
         let declared = files.users.iter().filter(|_| files.acl_text.is_none()).cloned().collect();
         let lines = user_lines::Start { declared, before: node.lines.as_ref().map(user_lines::Start::fingerprints) };
-        self.decide(at, |one| one.at_start(&lines, lines.before.is_some()));
+        let record = std::mem::take(&mut node.record);
+        self.decide(at, |one| one.at_start(&lines, &record, lines.before.is_some()));
+        self.nodes[at].record.add(files, &self.state.users, true);
         self.nodes[at].lines = Some(lines);
         self.settle();
     }
@@ -398,4 +405,27 @@ fn a_command_supersedes_edited_permissions() {
         cluster.roll_out(&edited);
         assert!(cluster.rules("app").ends_with("-@all"));
     }
+}
+
+#[test]
+fn a_restart_deletes_the_users_that_its_acl_file_has_lost() {
+    let all = with_file("", "user default on >d\nuser stays on >s\nuser a on >a\nuser b on >b\nuser c on >c", 0);
+    let mut cluster = Cluster::new(2, false, &all);
+    cluster.set_user("user made on >m");
+    cluster.set_user("user b on >other");
+    cluster.command(|users| drop(users.all.remove(b"c")));
+    cluster.set_user("user c on >anew");
+    let names = |cluster: &Cluster| {
+        let mut all =
+            Vec::from_iter(cluster.state.users.all.iter().map(|(name, _)| String::from_utf8(name.0).unwrap()));
+        all.sort();
+        all.join(" ")
+    };
+    cluster.restart(0, &with_file("", "user stays on >s", 0));
+    assert_eq!(names(&cluster), "c default made stays");
+    cluster.restart(1, &all);
+    cluster.restart(0, &all);
+    assert_eq!(names(&cluster), "c default made stays", "an outdated file brings nobody back");
+    cluster.restart(0, &with_lines("", "", 0));
+    assert_eq!(names(&cluster), "c default made stays", "nor does a node without the file delete anybody");
 }

@@ -6,6 +6,8 @@ pub(super) use self::layout::command;
 
 use super::serve;
 use clap::ArgMatches;
+use larder_base::random::secure_hex;
+use larder_commands::server::acl::user_lines::limit_default;
 use larder_config::setting;
 use larder_tools::{ExitError, Outcome, failed, misconfigured, say};
 use layout::{Layout, Ports};
@@ -31,6 +33,8 @@ struct Member {
     ports: Ports,
     /// Those of `larder serve`.
     flags: Vec<String>,
+    /// A cluster secret that was made up, since no password can admit the node.
+    secret: Option<String>,
     log: PathBuf,
     /// `None` while the node does not run.
     child: Option<Child>,
@@ -54,10 +58,12 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     std::fs::create_dir_all(&directory).map_err(|error| failed(format!("{}: {error}", directory.display())))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
     serve::ignore_hangup(&runtime).map_err(failed)?;
+    let needs_secret = limit_default(&layout.settings) && std::env::var_os("LARDER_CLUSTER_SECRET").is_none();
+    let secret = needs_secret.then(|| secure_hex(64)).transpose().map_err(failed)?;
     let members = (0..layout.nodes).map(|index| {
         let ports = layout.ports(index);
         let log = directory.join(format!("node-{}.log", ports.client));
-        Member { ports, flags: layout.flags(index, host, &directory), log, child: None }
+        Member { ports, flags: layout.flags(index, host, &directory), secret: secret.clone(), log, child: None }
     });
     let has_password = layout.settings.live().has_password();
     let mut cluster = Cluster { members: members.collect(), host, directory: directory.clone(), has_password };
@@ -198,8 +204,10 @@ impl Member {
         let file = std::fs::File::options().create(true).append(true).open(&self.log);
         let file = file.map_err(|error| failed(format!("{}: {error}", self.log.display())))?;
         let errors = file.try_clone().map_err(failed)?;
-        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-        command.arg("serve").args(&self.flags).stdin(Stdio::null()).stdout(file).stderr(errors).kill_on_drop(true);
+        let line = Vec::from_iter(["serve"].into_iter().chain(self.flags.iter().map(String::as_str)).map(Into::into));
+        let mut command = Command::from(super::arguments::own_command(&line).map_err(failed)?);
+        command.envs(self.secret.iter().map(|secret| ("LARDER_CLUSTER_SECRET", secret)));
+        command.stdin(Stdio::null()).stdout(file).stderr(errors).kill_on_drop(true);
         // A process group of its own, so that Ctrl-C reaches the nodes only once, through this process.
         command.process_group(0).env(serve::STOP_WITH_PARENT, "1");
         self.child = Some(command.spawn().map_err(failed)?);

@@ -47,6 +47,7 @@ pub struct Rules {
     is_full: bool,
     is_protected: bool,
     requires_tls: bool,
+    is_tls_only: bool,
     requires_certificate: bool,
 }
 
@@ -58,6 +59,7 @@ impl Rules {
             is_full: net::is_full(node),
             is_protected: net::is_protected(node),
             requires_tls: net::requires_tls(node),
+            is_tls_only: net::is_tls_only(node),
             requires_certificate: is_yes(setting!("tls-auth-clients")),
         }
     }
@@ -68,6 +70,10 @@ impl Rules {
             denied("this node accepts commands only on its Unix socket (port 0).")
         } else if self.is_full {
             Err(Refusal::new(503, "ERR max number of clients reached"))
+        } else if self.is_tls_only && self.requires_certificate {
+            denied("all clients need a certificate (port 0, tls-auth-clients), which the HTTP port does not check.")
+        } else if self.is_tls_only && !source.is_tls {
+            denied("this node requires TLS (port 0). Use https://.")
         } else if source.is_local {
             Ok(())
         } else if self.is_protected {
@@ -106,6 +112,9 @@ mod tests {
         assert_eq!(admitted(Rules { requires_tls: true, ..open }), [false, true, true]);
         assert_eq!(admitted(Rules { requires_certificate: true, ..open }), [true; 3]);
         assert_eq!(admitted(Rules { requires_tls: true, requires_certificate: true, ..open }), [false, false, true]);
+        let tls_only = Rules { requires_tls: true, is_tls_only: true, ..open };
+        assert_eq!(admitted(tls_only), [false, true, false]);
+        assert_eq!(admitted(Rules { requires_certificate: true, ..tls_only }), [false; 3]);
     }
 
     #[test]

@@ -150,6 +150,8 @@ impl Node {
             needs_replica_role: self.clients.sentinel.has_role_reader.load(std::sync::atomic::Ordering::Relaxed)
                 && !larder_engine::sentinel::reports_roles(&self.settings),
             client_notes: crate::app::client_notes::of(self),
+            tls_warning: larder_cluster::node::link_security::tls_warning(&self.cluster),
+            renamed: Some(Vec::from_iter(self.settings.renames().iter().map(|it| it.from.to_ascii_lowercase()))),
             maxmemory,
             hit_forecast,
             protection: super::protection::report(self),

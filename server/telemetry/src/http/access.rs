@@ -1,4 +1,4 @@
-//! Authentication of HTTP requests with `http-token`.
+//! Authentication of HTTP requests with `http-token`, or with the login of a user.
 
 use super::routes::Probe;
 use base64::Engine;
@@ -7,6 +7,24 @@ use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
+
+/// Who asks for the dashboard's data.
+pub struct Viewer {
+    /// Whether the node has a token, which the request has then shown.
+    pub has_token: bool,
+    /// The user's name and password.
+    pub login: Option<(Vec<u8>, Vec<u8>)>,
+    pub transport: Transport,
+}
+
+/// How a request has reached the node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    Tls,
+    /// In plaintext from this machine.
+    Local,
+    Plain,
+}
 
 /// Whether a request carries a valid token, or the node needs none.
 pub(super) fn admits(probe: &dyn Probe, headers: &HeaderMap) -> bool {
@@ -20,10 +38,14 @@ fn carries(token: &str, headers: &HeaderMap) -> bool {
 
 /// The bearer token, or the password of basic authentication.
 fn given_token(headers: &HeaderMap) -> Option<Vec<u8>> {
-    bearer_token(headers).map(<[u8]>::to_vec).or_else(|| {
-        let pair = credentials(headers, b"Basic").and_then(decode_base64)?;
-        Some(pair[pair.iter().position(|byte| *byte == b':')? + 1..].to_vec())
-    })
+    bearer_token(headers).map(<[u8]>::to_vec).or_else(|| Some(basic_login(headers)?.1))
+}
+
+/// The user's name and the password of basic authentication.
+pub(super) fn basic_login(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+    let pair = credentials(headers, b"Basic").and_then(decode_base64)?;
+    let colon = pair.iter().position(|byte| *byte == b':')?;
+    Some((pair[..colon].to_vec(), pair[colon + 1..].to_vec()))
 }
 
 /// The token in `Authorization: Bearer TOKEN`.

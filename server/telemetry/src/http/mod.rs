@@ -20,14 +20,14 @@ mod limiter;
 mod origin;
 mod routes;
 
-pub use access::{bearer_token, decode_base64};
+pub use access::{Transport, Viewer, bearer_token, decode_base64};
 pub use body::{BodySender, RequestBody, ResponseBody};
 pub use commands::{CommandRequest, HttpConnection, Refusal};
 pub use limiter::{ClaimedConnection, ConnectionHandle, SpareCapacity};
 pub use origin::is_local as is_local_request;
 pub use routes::{ClusterPage, Probe};
 
-use super::WarningLimiter;
+use super::after_failed_accept;
 use futures::future::join_all;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
@@ -72,7 +72,6 @@ pub async fn serve_http(listeners: Vec<TcpListener>, probe: Arc<dyn Probe>) {
 }
 
 async fn accept(listener: &TcpListener, limiter: &Limiter, probe: &Arc<dyn Probe>) {
-    static FAILED: WarningLimiter = WarningLimiter::new();
     loop {
         let spare = probe.spare_capacity();
         limiter.enforce(spare);
@@ -97,13 +96,7 @@ async fn accept(listener: &TcpListener, limiter: &Limiter, probe: &Arc<dyn Probe
                     }
                 });
             }
-            Err(error) => {
-                // The likely cause is a lack of file descriptors, so an immediate retry would fail, too.
-                if let Some(silent) = FAILED.may_repeat() {
-                    tracing::warn!(%error, silent, "accepting a connection to the HTTP port failed");
-                }
-                sleep(Duration::from_millis(100)).await;
-            }
+            Err(error) => after_failed_accept("HTTP", &error).await,
         }
     }
 }
@@ -184,7 +177,8 @@ async fn respond(
         return commands::answer(request, connection, probe).await;
     }
     let head = request.into_parts().0;
-    routes::answer(&head.method, head.uri.path(), &head.headers, probe).await.into()
+    let plain = if origin::is_local(connection.peer.ip(), &head.headers) { Transport::Local } else { Transport::Plain };
+    routes::answer(&head, if connection.is_tls { Transport::Tls } else { plain }, probe).await.into()
 }
 
 #[cfg(test)]

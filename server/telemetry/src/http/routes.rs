@@ -1,10 +1,11 @@
 //! The routes of the HTTP port.
 
-use super::access::admits;
+use super::access::{Transport, Viewer, admits, basic_login};
 use super::commands::{self, CommandRequest, HttpConnection, Refusal};
 use super::{ConnectionHandle, HttpRequest, HttpResponse, SpareCapacity, dashboard, origin};
 use futures::future::{BoxFuture, OptionFuture};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rustls::ServerConfig;
 use std::sync::Arc;
@@ -65,6 +66,14 @@ pub trait Probe: Send + Sync + 'static {
     /// Whether `given` is an earlier token whose grace period has not ended.
     fn is_replaced_token(&self, _given: &[u8]) -> bool {
         false
+    }
+
+    /// Whether a request may read the dashboard's data.
+    ///
+    /// # Errors
+    /// With the status 401 if another login may help.
+    fn admit_viewer(&self, _viewer: &Viewer) -> Result<(), Refusal> {
+        Ok(())
     }
 
     /// The TLS configuration, if the port also serves HTTPS.
@@ -143,7 +152,8 @@ pub(super) fn is_for_rest(method: &Method, path: &str, headers: &HeaderMap) -> b
     }
 }
 
-pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, probe: &dyn Probe) -> Answer {
+pub(super) async fn answer(head: &Parts, transport: Transport, probe: &dyn Probe) -> Answer {
+    let (method, path, headers) = (&head.method, head.uri.path(), &head.headers);
     if !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return Answer::text(405, format!("{method} is not allowed here, only {ALLOWED}\n"));
     }
@@ -171,6 +181,14 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
             Answer::text(401, "this page requires the http-token\n").with(header::WWW_AUTHENTICATE, challenge)
         }
         "/metrics" => Answer::new(200, METRICS, probe.metrics()),
+        _ if path.ends_with(".json")
+            && let viewer =
+                (Viewer { has_token: !probe.token().is_empty(), login: basic_login(headers), transport })
+            && let Err(Refusal { status, reason }) = probe.admit_viewer(&viewer) =>
+        {
+            // The scheme is not `Basic`, for the same reason.
+            Answer::text(status, reason + "\n").with(header::WWW_AUTHENTICATE, "Login")
+        }
         "/status.json" => Answer::data(Some(probe.overview().await)),
         "/keys.json" => Answer::data(OptionFuture::from(probe.keys()).await),
         "/cluster.json" => Answer::data(probe.cluster_page(ClusterPage::Cluster)),
@@ -197,8 +215,9 @@ mod tests {
     const CHROME: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
 
     fn get(path: &str, headers: &[(HeaderName, &'static str)], probe: &dyn Probe) -> Answer {
-        let headers = headers.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))).collect();
-        answer(&Method::GET, path, &headers, probe).now_or_never().expect("an answer at once")
+        let mut head = hyper::Request::get(path).body(()).unwrap().into_parts().0;
+        head.headers.extend(headers.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))));
+        answer(&head, Transport::Local, probe).now_or_never().expect("an answer at once")
     }
 
     #[test]
@@ -208,7 +227,8 @@ mod tests {
         assert_eq!((ready.status, ready.body.as_str()), (503, "partition 3 is catching up\n"));
         assert_eq!(get("/status.json", &[], &Unready).body, "{}");
         assert_eq!(get("/other", &[], &Unready).status, 404);
-        let posted = answer(&Method::POST, "/metrics", &HeaderMap::new(), &Unready).now_or_never();
+        let head = hyper::Request::post("/metrics").body(()).unwrap().into_parts().0;
+        let posted = answer(&head, Transport::Local, &Unready).now_or_never();
         assert_eq!(posted.expect("an answer at once").status, 405);
     }
 

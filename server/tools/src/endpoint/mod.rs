@@ -15,6 +15,7 @@ pub mod origin;
 pub mod server;
 mod slices;
 mod store;
+pub mod tls;
 pub mod wire;
 
 use self::discovery::{Directory, Session};

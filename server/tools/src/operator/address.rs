@@ -1,5 +1,6 @@
 //! The node that an operator command asks, and the login: Larder's own flags, and those of redis-cli.
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use larder_client::{Address, Options, Url};
 use larder_config::parse_node_address;
@@ -39,6 +40,16 @@ pub fn with_help(program: &Command, mut line: Vec<OsString>) -> Vec<OsString> {
         }
     }
     line
+}
+
+/// Whether the command line names a host, and not at most a port of this machine.
+pub(super) fn names_host(matches: &ArgMatches) -> bool {
+    ["ADDRESS", "node", "host"].into_iter().any(|name| {
+        let given = matches.try_get_one::<String>(name).ok().flatten();
+        given.is_some_and(|text| {
+            text.parse::<u16>().is_err() && matches.value_source(name) != Some(ValueSource::DefaultValue)
+        })
+    })
 }
 
 /// Reads the address and the credentials. Flags override the URL, which overrides environment variables.
@@ -107,6 +118,19 @@ mod tests {
             assert!(!url(line, &[]).unwrap_err().contains("secret"), "{line}");
         }
         assert_eq!(parse("status 1 --node 2").unwrap_err(), ErrorKind::ArgumentConflict);
+    }
+
+    #[test]
+    fn a_port_alone_names_no_host() {
+        for (line, expected) in [
+            ("top", false),
+            ("top 7", false),
+            ("drain 2 -p 7", false),
+            ("top -u 127.0.0.1:6379", true),
+            ("top -h a", true),
+        ] {
+            assert_eq!(names_host(parse(line).unwrap().subcommand().unwrap().1), expected, "{line}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::{Outcome, failed, say};
 use clap::ArgMatches;
 use larder_base::text::shown;
 use larder_persist::checkpoint::is_checkpoint;
-use larder_rdb::file_writer::FileWriter;
+use larder_rdb::file_writer::{FileWriter, TargetServer};
 use serde_json::json;
 use std::fs::File;
 use std::io;
@@ -59,7 +59,8 @@ async fn write(remote: &mut Remote, path: &Path, pipe: Option<File>, progress: &
     let databases = client.number_setting("databases").await?;
     check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
         .map_err(failed)?;
-    let mut file = pipe.map_or_else(|| FileWriter::create_private(path), FileWriter::stream).map_err(unwritten)?;
+    let mut file =
+        pipe.map_or_else(|| FileWriter::create(path, TargetServer::Redis), FileWriter::stream).map_err(unwritten)?;
     let history = client.history().await;
     let manifest = Manifest::of_cluster(&mut client, &status).await?;
     manifest.write(&mut file).map_err(unwritten)?;

@@ -109,14 +109,19 @@ struct Remote {
 impl Remote {
     fn new(matches: &ArgMatches) -> Result<Self, ExitError> {
         let url = address::read(matches, |name| std::env::var(name).ok()).map_err(misconfigured)?;
-        let tls = if url.is_secure { tls::from_files(matches).map(Some) } else { tls::wanted(matches) };
-        let tls = tls.map_err(misconfigured)?;
+        let host = address::names_host(matches).then_some(&url.address.host[..]);
+        let tls = (url.is_secure || tls::is_wanted(matches)).then(|| tls::from_files(matches, host));
+        let tls = tls.transpose().map_err(misconfigured)?;
         Ok(Self { address: url.address, options: url.options, tls, connection: None, json: matches.get_flag("json") })
     }
 
     /// The node's address and credentials.
     fn server(&self) -> Server {
         Server::new(self.address.clone(), self.options.clone(), self.tls.clone())
+    }
+
+    fn anonymous(&self) -> Server {
+        Server { options: Options { user: None, password: None, ..self.options.clone() }, ..self.server() }
     }
 
     async fn connect(&self) -> Result<Connection, Error> {
@@ -136,7 +141,9 @@ impl Remote {
 
     /// Succeeds if the node answers anything, even that it wants a password or takes no more clients.
     async fn ping(&self) -> Result<(), ExitError> {
-        let ping = async { self.connect().await?.call(&[b"PING"]).await };
+        // Without a login, no password is sent to a node that would have wanted TLS.
+        let anonymous = self.anonymous();
+        let ping = async { anonymous.connect().await?.call(&[b"PING"]).await };
         match ping.await {
             Ok(_) | Err(Error::Reply(_)) => Ok(()),
             Err(error) => Err(self.explain(error)),
@@ -159,7 +166,7 @@ impl Remote {
             )),
             Error::Reply(text) if text.starts_with("WRONGPASS") => failed(format!("{}: {text} {UNLOCK}", self.address)),
             Error::Reply(text) if text.starts_with("DENIED") && text.contains("TLS") => {
-                failed(format!("{} wants TLS: give --tls, or --cacert with its CA certificate", self.address))
+                failed(format!("{} wants TLS: give --tls, and its CA certificate in --cacert", self.address))
             }
             Error::Reply(text) => failed(text.strip_prefix("ERR ").unwrap_or(&text)),
             Error::Connect { ref source, .. }
@@ -168,6 +175,9 @@ impl Remote {
                 let error = error.to_string();
                 let hint = "Give the node's client port, and --tls or --cacert if it wants TLS";
                 unreachable(format!("{}. {hint}", error.split("; does the port").next().unwrap_or_default()))
+            }
+            error if error.to_string().contains("CertificateRequired") => {
+                unreachable(format!("{} wants a client certificate: give --cert and --key", self.address))
             }
             Error::Connect { .. } => unreachable(error),
             error => unreachable(format!("{}: {error}", self.address)),
@@ -187,8 +197,7 @@ impl Remote {
 
     /// The status of a node that has not joined yet, and so knows none of the cluster's users.
     async fn status_of_newcomer(&self) -> Option<Status> {
-        let options = Options { user: None, password: None, ..self.options.clone() };
-        let mut connection = Server { options, ..self.server() }.connect().await.ok()?;
+        let mut connection = self.anonymous().connect().await.ok()?;
         let text = connection.call(&STATUS.map(str::as_bytes)).await.ok()?;
         let status: Status = serde_json::from_str(text.as_str()?).ok()?;
         status.nodes.iter().any(|node| node.id == status.me && node.state == "joining").then_some(status)

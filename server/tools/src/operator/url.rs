@@ -15,7 +15,7 @@ pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, ExitE
     let Url { address, mut options, is_secure, .. } = url.parse().map_err(misconfigured)?;
     let password = || std::env::var("LARDER_URL_PASSWORD").ok().filter(|password| !password.is_empty());
     options.password = options.password.take().filter(|password| !password.is_empty()).or_else(password);
-    let tls = is_secure.then(|| tls::from_files(matches)).transpose().map_err(misconfigured)?;
+    let tls = is_secure.then(|| tls::from_files(matches, Some(&address.host))).transpose().map_err(misconfigured)?;
     Ok(Origin { server: Server::new(address, options, tls), master_name: matches.get_one("master-name").cloned() })
 }
 

@@ -1,16 +1,30 @@
-//! What LARDER STATUS says about the passwords and users in the nodes' files.
+//! What LARDER STATUS says about the nodes' passwords, users and renamed commands, and about TLS between them.
 
 use super::status::Status;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Status {
-    /// One line for each finding about a file, with the nodes that have it.
+    /// One line for each finding, with the nodes that have it.
     pub(super) fn credential_warnings(&self) -> Vec<String> {
-        let mut findings: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let reports = || self.nodes.iter().filter_map(|node| Some((node, &node.load.as_ref()?.report)));
+        let renamed: BTreeSet<&String> = reports().flat_map(|(_, report)| report.renamed.iter().flatten()).collect();
+        let mut findings: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in &self.nodes {
             for warning in self.settings.file_warnings.get(&node.no).into_iter().flatten() {
-                findings.entry(warning).or_default().push(&node.client);
+                findings.entry(warning.clone()).or_default().push(&node.client);
             }
+        }
+        for (node, report) in reports() {
+            let is_open = |name: &&&String| report.renamed.as_ref().is_some_and(|own| !own.contains(name));
+            let open = Vec::from_iter(renamed.iter().filter(is_open).map(|name| name.to_ascii_uppercase())).join(", ");
+            let open = (!open.is_empty())
+                .then(|| format!("clients can call {open}, which other nodes hide: add their rename-command lines"));
+            report
+                .tls_warning
+                .clone()
+                .into_iter()
+                .chain(open)
+                .for_each(|finding| findings.entry(finding).or_default().push(&node.client));
         }
         findings.iter().map(|(warning, nodes)| format!("at {}: {warning}", nodes.join(", "))).collect()
     }

@@ -1,7 +1,7 @@
 //! The `user` lines of a `redis.conf`. They are the first users of a new cluster. After that, a line that was edited
 //! since the node's last start changes its user on all nodes, as an edited setting does.
 
-use super::change::{check_name, may_use_channels, parse, put};
+use super::change::{check_name, may_use_channels, parse, parse_file, put};
 use super::password::close;
 use larder_base::disk::replace_file;
 use larder_base::ids::UserNo;
@@ -43,16 +43,27 @@ pub fn declared(settings: &Settings, channels: bool) -> Result<Vec<User>, String
     settings.user_lines().iter().filter(|line| !line.is_implied).map(|line| user_of(line, channels)).collect()
 }
 
-/// Whether the line of `default`, here or in the ACL file, makes clients log in.
+/// `default` as its line describes it, here or in the ACL file.
+fn configured_default(settings: &Settings) -> Option<User> {
+    // A pipe can be read only once.
+    let path = settings.text(setting!("aclfile")).map(PathBuf::from).filter(|path| path.is_file());
+    let file = path.and_then(|path| read_lines(&path).ok()).unwrap_or_default();
+    let listed = parse_file(&file, may_use_channels_at_first(settings)).unwrap_or_default();
+    listed.into_iter().find(|user| user.name == DEFAULT).or_else(|| declared_default(settings))
+}
+
+fn may_use_channels_at_first(settings: &Settings) -> bool {
+    settings.get(setting!("acl-pubsub-default")) == "allchannels"
+}
+
+/// Whether the line of `default` makes clients log in.
 pub fn require_login(settings: &Settings) -> bool {
-    let file =
-        settings.text(setting!("aclfile")).and_then(|path| read_lines(Path::new(&path)).ok()).unwrap_or_default();
-    let in_file = file.lines().map(str::split_whitespace).find_map(|mut words| {
-        (words.next()? == "user" && words.next()? == "default")
-            .then(|| parse("default", UserNo::default(), words, false))
-    });
-    let user = in_file.and_then(Result::ok).or_else(|| declared_default(settings));
-    user.is_some_and(|user| !user.is_on || !user.needs_no_password)
+    configured_default(settings).is_some_and(|user| !user.is_on || !user.needs_no_password)
+}
+
+/// Whether the line of `default` turns it off, or denies it anything.
+pub fn limit_default(settings: &Settings) -> bool {
+    configured_default(settings).is_some_and(|user| !user.is_on || !user.is_unlimited())
 }
 
 /// The digest of the first password in the line of `default`.
@@ -62,7 +73,7 @@ pub fn default_password(settings: &Settings) -> Option<String> {
 
 fn declared_default(settings: &Settings) -> Option<User> {
     let line = settings.user_lines().iter().find(|line| line.name.as_bytes() == DEFAULT && !line.is_implied)?;
-    user_of(line, false).ok()
+    user_of(line, may_use_channels_at_first(settings)).ok()
 }
 
 /// The lines of a starting node.

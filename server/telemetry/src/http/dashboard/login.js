@@ -73,8 +73,11 @@ function changeUser(user, reason = '') {
   showView();
 }
 
-onSubmit('view-login', async () => {
-  const [name, password] = [field('login-name').value || 'default', field('login-password').value];
+/**
+ * @param {string} name
+ * @param {string} password
+ */
+async function logIn(name, password) {
   const isAnonymous = name === 'default' && password === '';
   /** @type {Login} */
   const user = { name, headers: isAnonymous ? {} : { 'larder-login': `${btoa(utf8(name))}:${btoa(utf8(password))}` } };
@@ -86,5 +89,7 @@ onSubmit('view-login', async () => {
   } catch (error) {
     write($('login-wrong'), reasonOf(error));
   }
-});
+}
+
+onSubmit('view-login', () => logIn(field('login-name').value || 'default', field('login-password').value));
 $('logout').addEventListener('click', () => changeUser(null));

@@ -119,16 +119,26 @@ function turn(state, text) {
   write($('connection'), text);
 }
 
+/** Whether the node wants the login of a user, since it has no token; and why it has refused the last request. */
+let refusal = { wantsLogin: false, isFinal: false, reason: '' };
+/** The name and password that open the data of such a node. They are kept only in memory. */
+let viewer = null;
+
 function tokenHeaders() {
+  if (viewer !== null) {
+    return { authorization: `Basic ${btoa(utf8(`${viewer.name}:${viewer.password}`))}` };
+  }
   const token = sessionStorage.getItem('token');
   // As the password of basic authentication, a token may have any characters.
   return token === null ? {} : { authorization: `Basic ${btoa(utf8(`:${token}`))}` };
 }
 
-/** What the node answers at a path; null if it wants a token. */
+/** What the node answers at a path; null if it wants a token or a login. */
 async function ask(path) {
   const answer = await fetch(path, { headers: tokenHeaders(), cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (answer.status === 401) {
+  const wantsLogin = answer.headers.get('www-authenticate') === 'Login' && answer.status < 500;
+  if (answer.status === 401 || wantsLogin) {
+    refusal = { wantsLogin, isFinal: answer.status !== 401, reason: await answer.text() };
     return null;
   }
   if (!answer.ok) {
@@ -162,25 +172,46 @@ async function look() {
   lostAt = null;
   document.querySelector('main').hidden = false;
   turn('live', 'Live');
+  if (viewer?.isNew) {
+    viewer.isNew = false;
+    logIn(viewer.name, viewer.password);
+  }
   show(overview);
 }
 
 function askForToken() {
-  const [form, wasWrong] = [$('token'), sessionStorage.getItem('token') !== null];
+  const { wantsLogin, isFinal, reason } = refusal;
+  const wasWrong = wantsLogin ? viewer !== null || isFinal : sessionStorage.getItem('token') !== null;
   sessionStorage.removeItem('token');
+  viewer = null;
   document.querySelector('main').hidden = true;
-  form.hidden = false;
-  turn('', 'Waiting for the token');
-  write($('token-wrong'), wasWrong ? 'Wrong token for this node.' : '');
+  $('token').hidden = false;
+  for (const part of $('token').querySelectorAll('[data-for]')) {
+    part.hidden = part.dataset.for !== (wantsLogin ? 'login' : 'token');
+  }
+  // A password must not cross the network in plaintext.
+  $('token-text').disabled = isFinal;
+  turn('', wantsLogin ? 'Waiting for a login' : 'Waiting for the token');
+  write($('token-wrong'), wasWrong ? (wantsLogin ? reason : 'Wrong token for this node.') : '');
   $('token-text').focus();
 }
 
 $('token').addEventListener('submit', (event) => {
   event.preventDefault();
-  sessionStorage.setItem('token', $('token-text').value);
+  if (refusal.wantsLogin) {
+    viewer = { name: $('token-name').value || 'default', password: $('token-text').value, isNew: true };
+  } else {
+    sessionStorage.setItem('token', $('token-text').value);
+  }
   $('token-text').value = '';
   $('token').hidden = true;
   look();
+});
+$('logout').addEventListener('click', () => {
+  if (viewer !== null) {
+    viewer = null;
+    look();
+  }
 });
 $('nodes').addEventListener('pointerover', (event) => pointAtBand($('ring'), event.target.closest('tr')?.dataset.no));
 $('nodes').addEventListener('pointerleave', () => pointAtBand($('ring')));

@@ -35,11 +35,11 @@ const OTHER_KNOWN_EXTENSIONS: [ObjectIdentifier; 7] = [
 const NETSCAPE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.113730.1.1");
 const NETSCAPE_SERVER: u8 = 0x40;
 
-pub(super) type Algorithms<'a> = &'a [&'a dyn SignatureVerificationAlgorithm];
+pub(crate) type Algorithms<'a> = &'a [&'a dyn SignatureVerificationAlgorithm];
 
 /// The fields in their original encoding, which signatures cover. Most are decoded only for a check, so that an
 /// oddity does not matter in a mode that checks nothing.
-pub(super) struct Certificate<'a> {
+pub(crate) struct Certificate<'a> {
     pub der: &'a [u8],
     signed: &'a [u8],
     algorithm: &'a [u8],

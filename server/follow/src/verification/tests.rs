@@ -192,7 +192,8 @@ impl Chain {
 
     fn is_accepted(&self) -> bool {
         let algorithms = crypto_provider().signature_verification_algorithms;
-        let verifier = Verifier { roots: Some(self.certificates[..1].to_vec()), host: Some(HOST.into()), algorithms };
+        let verifier =
+            Verifier { roots: Some(self.certificates[..1].to_vec()), host: HostCheck::Only(HOST.into()), algorithms };
         let now = UnixTime::since_unix_epoch(NOW);
         verifier.verify_server_cert(self.server(), self.intermediates(), &HOST.try_into().unwrap(), &[], now).is_ok()
     }

@@ -1,26 +1,60 @@
-//! Verifies the server's certificate as libpq does.
+//! Verifies a server's certificate as OpenSSL does, and so libpq.
 //!
-//! rustls follows the rules of the web. They exclude what the recipes in the PostgreSQL manual produce: certificates
-//! of X.509 version 1, a CA's certificate as the server's, and a host that is only in the common name. For these, the
-//! chain is followed here, and is refused if it has constraints that only rustls evaluates.
+//! rustls follows the rules of the web. They exclude what the common recipes for Postgres and Redis produce:
+//! certificates of X.509 version 1, a CA's certificate as the server's, and a host that is only in the common name. For
+//! these, the chain is followed here, and is refused if it has constraints that only rustls evaluates.
 
-use super::certificate::{Algorithms, Certificate};
+pub(crate) mod certificate;
+
+use certificate::{Algorithms, Certificate};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use std::net::IpAddr;
 
 /// The most signatures that the search for a chain checks.
 const SIGNATURES_MAX: u8 = 100;
+const REMEDY: &str = ". Connect by a name that it has, or turn the check off with --tls-verify-host no";
+
+/// The host that a certificate must name.
+#[derive(Debug, Clone)]
+pub enum HostCheck {
+    Off,
+    Only(String),
+    /// The host of the connection, or this one, at which the server that has named the other was verified. The members
+    /// of a cluster often announce IP addresses, and share a certificate for the cluster's name.
+    OwnOr(String),
+    /// The host of the connection, unless that is a loopback address.
+    OwnUnlessLoopback,
+}
+
+impl HostCheck {
+    /// The host for which the certificate counts; `None` if it needs none.
+    fn find(&self, leaf: &Certificate<'_>, own: &ServerName<'_>) -> Result<Option<String>, String> {
+        let own = own.to_str().into_owned();
+        let (hosts, remedy) = match self {
+            Self::Off => return Ok(None),
+            Self::OwnUnlessLoopback if own.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) => {
+                return Ok(None);
+            }
+            Self::Only(host) => (vec![host], ""),
+            Self::OwnOr(given) if *given != own => (vec![given, &own], REMEDY),
+            Self::OwnOr(_) | Self::OwnUnlessLoopback => (vec![&own], REMEDY),
+        };
+        let all = Vec::from_iter(hosts.iter().map(|host| host.as_str())).join(" or ");
+        let found = hosts.into_iter().find(|host| leaf.names(host));
+        found.cloned().map(Some).ok_or_else(|| format!("does not name the host {all}{remedy}"))
+    }
+}
 
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub struct Verifier {
     /// The trusted certificates. With `None`, the server only has to hold the key of the certificate that it shows.
     pub roots: Option<Vec<CertificateDer<'static>>>,
-    /// The host that the certificate must name.
-    pub host: Option<String>,
+    pub host: HostCheck,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -29,22 +63,23 @@ impl ServerCertVerifier for Verifier {
         &self,
         der: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        own: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let refuse = |reason: &str| Err(Error::General(format!("the server's certificate {reason}")));
-        let (leaf, host) = (parse(der)?, self.host.as_deref());
+        let leaf = parse(der)?;
         if !leaf.is_valid_at(now) {
             return refuse("has expired, or is not valid yet");
         }
         if !leaf.is_for_servers() || !leaf.is_for_handshakes() || !leaf.has_server_type() {
             return refuse("has a key usage that excludes TLS servers");
         }
-        if let Some(host) = host.filter(|host| !leaf.names(host)) {
-            return refuse(&format!("does not name the host {host}"));
-        }
+        let host = match self.host.find(&leaf, own) {
+            Ok(host) => host,
+            Err(reason) => return refuse(&reason),
+        };
         let issuers = Issuers {
             roots: authorities(roots, true, now),
             intermediates: authorities(intermediates, false, now),
@@ -53,7 +88,7 @@ impl ServerCertVerifier for Verifier {
         // A root's name constraints apply only to the certificates below it.
         let is_own_root = leaf.is_self_issued() && roots.contains(der) && !leaf.has_unknown_critical_extension();
         let is_trusted = is_own_root
-            || issuers.verify_with_rustls(der, host, now).is_some()
+            || issuers.verify_with_rustls(der, host.as_deref(), now).is_some()
             || (!leaf.has_other_constraints() && issuers.lead_to_root(&leaf));
         if !is_trusted {
             return refuse("has no valid chain of supported signatures to a trusted CA");
@@ -141,5 +176,4 @@ impl Issuers<'_> {
 }
 
 #[cfg(test)]
-#[path = "verifier_tests.rs"]
 mod tests;
