@@ -16,11 +16,13 @@ FROM debian:bookworm-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl redis-tools \
     && rm -rf /var/lib/apt/lists/*
+# OpenShift runs the image as an arbitrary user in the group root.
 RUN groupadd --system --gid 999 larder \
     && useradd --system --uid 999 --gid larder --home-dir /data --no-create-home larder \
-    && install -d -o larder -g larder -m 700 /data
+    && install -d -o larder -g root -m 770 /data
 COPY --from=build /usr/local/bin/larder /usr/local/bin/larder
-USER larder
+# Numeric, so that Kubernetes can verify runAsNonRoot.
+USER 999:999
 WORKDIR /data
 VOLUME /data
 # Client, cluster, peer, HTTP.
@@ -32,4 +34,4 @@ HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 \
 # A node starts no child processes, so it can run as PID 1. SIGTERM starts a clean shutdown.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["larder"]
-CMD ["serve", "--bind", "0.0.0.0", "--data-dir", "/data"]
+CMD ["serve", "--bind", "0.0.0.0", "-::", "--data-dir", "/data"]

@@ -28,7 +28,7 @@ services:
     hostname: node-1
     command:
       - serve
-      - --bind=0.0.0.0
+      - --bind=0.0.0.0 -::
       - --data-dir=/data
       - --cluster-secret-file=/run/secrets/cluster-secret
       - --join=node-1:16379
@@ -49,7 +49,7 @@ services:
     hostname: node-2
     command:
       - serve
-      - --bind=0.0.0.0
+      - --bind=0.0.0.0 -::
       - --data-dir=/data
       - --cluster-secret-file=/run/secrets/cluster-secret
       - --join=node-1:16379
@@ -69,7 +69,7 @@ services:
     hostname: node-3
     command:
       - serve
-      - --bind=0.0.0.0
+      - --bind=0.0.0.0 -::
       - --data-dir=/data
       - --cluster-secret-file=/run/secrets/cluster-secret
       - --join=node-1:16379

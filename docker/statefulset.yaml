@@ -57,8 +57,7 @@ spec:
       terminationGracePeriodSeconds: 3600
       securityContext:
         runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
+        # Delete this line on OpenShift, which assigns the user and the group.
         fsGroup: 999
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
@@ -94,7 +93,7 @@ spec:
           image: larder
           args:
             - serve
-            - --bind=0.0.0.0
+            - --bind=0.0.0.0 -::
             - --data-dir=/data
             - --join=larder-0.larder-nodes:16379
             - --join=larder-1.larder-nodes:16379
@@ -103,7 +102,7 @@ spec:
             - --advertise-cluster=$(POD).larder-nodes.$(NAMESPACE).svc:7379
             - --advertise-peer=$(POD).larder-nodes.$(NAMESPACE).svc:16379
             - --zone=$(ZONE)
-            - --requirepass=$(LARDER_PASSWORD)
+            - --requirepass-file=/etc/larder-secrets/password
             # The memory limit below must be at least 1.25 times this, plus 128Mi.
             - --maxmemory=512mb
             - --maxmemory-protect=@queues
@@ -119,7 +118,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: LARDER_CLUSTER_SECRET
               valueFrom: {secretKeyRef: {name: larder, key: cluster-secret}}
-            # `larder status` and the other commands in this container use it, too.
+            # For `larder status` and the other commands in this container.
             - name: LARDER_PASSWORD
               valueFrom: {secretKeyRef: {name: larder, key: password}}
           ports:
@@ -154,8 +153,8 @@ spec:
                   - -c
                   - |
                     account=/var/run/secrets/kubernetes.io/serviceaccount
-                    scale=$(curl --silent --show-error --fail --max-time 5 --retry 2 --cacert $account/ca.crt \
-                      --header "authorization: Bearer $(cat $account/token)" \
+                    scale=$(printf 'authorization: Bearer %s\n' "$(cat $account/token)" |
+                      curl --silent --show-error --fail --max-time 5 --retry 2 --cacert $account/ca.crt --header @- \
                       "https://kubernetes.default.svc/apis/apps/v1/namespaces/$NAMESPACE/statefulsets/larder/scale")
                     wanted=$(echo "$scale" | tr -d ' \n' | sed -n 's/.*"spec":{"replicas":\([0-9]*\)}.*/\1/p')
                     if [ "${wanted:-0}" -gt 0 ] && [ "${POD##*-}" -ge "$wanted" ]; then
@@ -165,8 +164,10 @@ spec:
           securityContext: *confined
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: password, mountPath: /etc/larder-secrets, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
+        - {name: password, secret: {secretName: larder, items: [{key: password, path: password}]}}
         # For `larder import --follow` and REPLICAOF.
         - {name: tmp, emptyDir: {}}
   # Holds the node's identity, the cluster's metadata and checkpoints: twice --maxmemory, or four times with

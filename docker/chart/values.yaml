@@ -149,7 +149,7 @@ mirror:
   passwordSecret: ""
   # For rediss://, a Secret with `ca.crt`, and with `tls.crt` and `tls.key` if the target wants a client certificate.
   tlsSecret: ""
-  # With rediss://, whether certificates must name their hosts. Turn it off only with private CAs.
+  # Whether the certificates of the target and the nodes must name their hosts. Turn it off only with private CAs.
   verifyHostnames: true
   # The options of larder export.
   name: ""
@@ -167,6 +167,7 @@ mirror:
 # Allows for a drain or a wait for unready pods, and then for a clean shutdown. Pods exit as soon as they are done.
 terminationGracePeriodSeconds: 3600
 
+# On OpenShift, the fields with the value 999 are left out.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 999

@@ -16,6 +16,7 @@ from faults import Faults
 from kubelet import Kubelet
 from lifecycle import Lifecycle
 from mirror import Mirror
+from platforms import Platforms
 from rotation import LateKubelet, Rotation, RotationWithoutVolumes
 from upgrade import Upgrade
 
@@ -28,6 +29,7 @@ SCENARIOS = {
     "mirror": Mirror,
     "upgrade": Upgrade,
     "late-kubelet": LateKubelet,
+    "platforms": Platforms,
 }
 
 

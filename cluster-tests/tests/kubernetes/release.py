@@ -23,7 +23,7 @@ class Secrets:
         self.cluster_secret, self.user_password = generation * 16, f"for-users-{generation}"
         name = f"{release}-{generation}"
         plane.new_key(f"{name}-ca", "-addext", "keyUsage=keyCertSign")
-        plane.sign(name, f"DNS:*.{release}-nodes.{NAMESPACE}.svc", f"{name}-ca")
+        plane.sign(name, f"DNS:{release}.{NAMESPACE}.svc,DNS:*.{release}-nodes.{NAMESPACE}.svc", f"{name}-ca")
         self.ca, self.certificate, self.key = (plane.home / f"{name}{end}" for end in ("-ca.crt", ".crt", ".key"))
         self.tls = ssl.create_default_context(cafile=self.ca)
         self.tls.load_cert_chain(self.certificate, self.key)

@@ -105,6 +105,20 @@ fn a_ready_pod_stops_only_when_the_others_are_ready() {
 }
 
 #[test]
+fn no_pod_waits_or_drains_in_a_namespace_that_is_being_deleted() {
+    for (scale, is_deleted) in [(3, "true"), (2, "[ -e begun ]")] {
+        let pod = Pod::new(None);
+        let answers =
+            format!(r#"echo '{{"spec":{{"replicas":{scale}}}}}'; ! {is_deleted} || echo '"phase":"Terminating"'"#);
+        pod.write("chart/api", &answers);
+        pod.write("http", "echo $1 | grep 127.0.0.1");
+        pod.write("status", "exit 1");
+        pod.write("drain", "touch begun; exec sleep 1000");
+        assert!(pod.run_with("pre-stop", &[("POD", "a-b-2"), ("DRAIN_SECONDS", "60")]).0, "{scale}");
+    }
+}
+
+#[test]
 fn a_first_pod_without_data_asks_all_pods_or_does_not_start() {
     for (values, scale, file, seeds) in [
         ("1", Some(5), "none", 5),

@@ -3,7 +3,9 @@
 //! This needs no containers: each command runs in a network namespace of its own, under the host name that the file
 //! gives its container. Namespaces need root; if they cannot be had, the test says so and passes.
 
-use cluster_tests::process::{Client, Network, Node, NodeOptions, NodeSite, Ports, run_larder, wait_until};
+use cluster_tests::process::{
+    Client, Network, Node, NodeOptions, NodeSite, Ports, larder_binary, run_larder, wait_until,
+};
 use parking_lot::Mutex;
 use std::path::Path;
 use std::time::Duration;
@@ -115,14 +117,46 @@ fn the_compose_file_makes_a_cluster() {
 fn the_stateful_set_makes_a_cluster() {
     let [common] = flags(&file("statefulset.yaml")).try_into().expect("one command for all pods");
     let pods = (0..NODES).map(|number| format!("larder-{number}"));
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, PASSWORD).unwrap();
     let of_pod = |pod: String| {
-        let variables = [("POD", pod.as_str()), ("NAMESPACE", "default"), ("ZONE", ""), ("LARDER_PASSWORD", PASSWORD)];
-        let filled = |flag: &String| {
-            variables.iter().fold(flag.clone(), |flag, (name, value)| flag.replace(&format!("$({name})"), value))
-        };
+        let mounted = ("/etc/larder-secrets/password", secret.path().to_str().unwrap());
+        let variables = [("$(POD)", pod.as_str()), ("$(NAMESPACE)", "default"), ("$(ZONE)", ""), mounted];
+        let filled =
+            |flag: &String| variables.iter().fold(flag.clone(), |flag, (name, value)| flag.replace(name, value));
         common.iter().map(filled).collect()
     };
     let names: Vec<String> =
         pods.clone().map(|pod| format!("{pod}.larder-nodes {pod}.larder-nodes.default.svc")).collect();
     start_in_any_order_and_again(&names, pods.map(of_pod).collect(), Some(PASSWORD));
+}
+
+#[test]
+fn all_containers_listen_on_both_address_families_as_a_numeric_user() {
+    let image: serde_json::Value = file("../server/package/image.json").parse().unwrap();
+    let dockerfile = file("Dockerfile");
+    let instruction = |name: &str| dockerfile.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    assert_eq!((instruction("USER "), &image["User"]), ("999:999", &"999:999".into()));
+    assert_eq!(instruction("CMD ").parse::<serde_json::Value>().unwrap(), image["Cmd"]);
+    let command: Vec<String> = serde_json::from_value(image["Cmd"].clone()).unwrap();
+    let manifests = [flags(&file("compose.yaml")), flags(&file("statefulset.yaml"))].concat();
+    let binds = manifests.iter().map(|all| all.iter().filter(|it| it.starts_with("--bind")).cloned().collect());
+    let Some(network) = Network::or_leave_out(1) else { return };
+    for flags in binds.chain([command[1..command.len() - 2].to_vec()]).collect::<std::collections::BTreeSet<Vec<_>>>() {
+        let launcher = &network.places()[0].launcher;
+        let directory = tempfile::tempdir().unwrap();
+        let mut process = std::process::Command::new(&launcher[0]);
+        process.args(&launcher[1..]).arg(larder_binary()).arg("serve").args(flags).current_dir(&directory);
+        let mut node = process.stderr(std::process::Stdio::null()).spawn().unwrap();
+        let listens = |table: &str| {
+            let sockets = std::fs::read_to_string(format!("/proc/{}/net/{table}", node.id()));
+            // A machine without IPv6 has no such table.
+            sockets.map_or(table == "tcp6", |text| text.contains("00000000:18EB "))
+        };
+        let has_both = std::panic::catch_unwind(|| {
+            wait_until("both are bound", LIMIT, || (listens("tcp") && listens("tcp6")).then_some(()).ok_or("not yet"))
+        });
+        node.kill().and_then(|()| node.wait()).unwrap();
+        assert!(has_both.is_ok());
+    }
 }

@@ -50,6 +50,17 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
+{{/* OpenShift assigns ids from a range of the namespace, and rejects those of the image. */}}
+{{- define "larder.podSecurityContext" -}}
+{{- $context := deepCopy (.Values.podSecurityContext | default dict) -}}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
+  {{- range $field := list "runAsUser" "runAsGroup" "fsGroup" -}}
+    {{- if eq (toString (get $context $field)) "999" -}}{{- $_ := unset $context $field -}}{{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $context -}}
+{{- end }}
+
 {{/* The variables with which the commands of `larder` log in. */}}
 {{- define "larder.login" -}}
 {{- if .Values.auth.operatorSecret -}}

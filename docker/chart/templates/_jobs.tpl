@@ -32,7 +32,7 @@ template:
     serviceAccountName: {{ $name }}
     automountServiceAccountToken: false
     enableServiceLinks: false
-    securityContext: {{ toJson .Values.podSecurityContext }}
+    securityContext: {{ include "larder.podSecurityContext" . }}
     nodeSelector: {{ toJson .Values.nodeSelector }}
     tolerations: {{ toJson .Values.tolerations }}
     {{- include "larder.pullSecrets" . | nindent 4 }}

@@ -4,13 +4,14 @@ kind: ServiceAccount
 metadata:
   {{- include "larder.metadata" . | nindent 2 }}
 ---
-# The pods' scripts read the StatefulSet's scale.
+# The pods' scripts read the StatefulSet's scale, and whether their namespace is being deleted.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   {{- include "larder.metadata" . | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name }}], verbs: [get]}
+  - {apiGroups: [""], resources: [namespaces], resourceNames: [{{ .Release.Namespace | quote }}], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
