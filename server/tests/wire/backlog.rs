@@ -85,7 +85,7 @@ fn one_that_does_not_read_is_listed_and_can_be_killed() {
     let client = clients(&node).pop().unwrap();
     until("all are executed", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
     until("it waits to write", || client.activity() == Activity::Writing);
-    let waiting = client.memory.get(ClientMemoryKind::Output);
+    let before = client.memory.get(ClientMemoryKind::Output);
     let mut other = node.connect();
     other.send(b"client list id 1\r\n");
     other.line();
@@ -94,7 +94,9 @@ fn one_that_does_not_read_is_listed_and_can_be_killed() {
         let field = line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
         field.unwrap().parse::<u64>().unwrap()
     };
-    assert_eq!((field("omem"), field("obl")), (waiting, 0), "{line}");
+    // The kernel may have taken more of the replies meanwhile.
+    let (waiting, after) = (field("omem"), client.memory.get(ClientMemoryKind::Output));
+    assert!(after > 0 && (after..=before).contains(&waiting) && field("obl") == 0, "{before} {after} {line}");
     assert!(field("oll") >= waiting >> 16 && field("tot-mem") > waiting, "{line}");
     client.kill();
     until("it is gone", || node.node.clients().len() == 1);
