@@ -65,6 +65,8 @@ pub(crate) struct Leases {
     restarting: BTreeSet<NodeNo>,
     /// When it last granted each peer's lease.
     granted_ns: BTreeMap<NodeNo, u64>,
+    /// The latest version in which each peer's lease was held, and when this node first saw it.
+    taken: BTreeMap<NodeNo, (u64, u64)>,
     /// By node and grantor: the version that was reported as silent, and when.
     reports: BTreeMap<(NodeNo, NodeNo), (u64, u64)>,
     /// The nodes for whose leases a proposal is in flight.
@@ -87,17 +89,23 @@ impl Leases {
         self.restarting.extend(lessees.map(|node| node.no).filter(|no| !self.granted_ns.contains_key(no)));
     }
 
-    /// The leases that `me` grants, and that have not been renewed for too long.
-    fn silent(&self, me: NodeNo, state: &MetadataState, now_ns: u64) -> Vec<(NodeNo, u64)> {
-        let is_silent = |node: &&NodeRecord| {
-            let granted_ns = self.granted_ns.get(&node.no).copied().unwrap_or(0);
-            let wait_ns = if self.restarting.contains(&node.no) { RESTART_NS } else { SILENT_NS };
-            now_ns < self.until_ns && now_ns > granted_ns.max(self.held_since_ns) + wait_ns
-        };
+    /// Whether a peer has neither renewed its lease nor taken it anew for too long. Renewals are refused while it is
+    /// revoked, so a lease that was taken back could otherwise be revoked again before its first one.
+    fn is_silent(&mut self, no: NodeNo, lease: &NodeLease, now_ns: u64) -> bool {
+        if lease.state == LeaseState::Held && self.taken.get(&no).is_none_or(|(version, _)| *version != lease.version) {
+            self.taken.insert(no, (lease.version, now_ns));
+        }
+        let heard_ns = self.granted_ns.get(&no).copied().max(self.taken.get(&no).map(|(_, ns)| *ns)).unwrap_or(0);
+        let wait_ns = if self.restarting.contains(&no) { RESTART_NS } else { SILENT_NS };
+        now_ns < self.until_ns && now_ns > heard_ns.max(self.held_since_ns) + wait_ns
+    }
+
+    /// The leases that `me` grants, and whose nodes are silent.
+    fn silent(&mut self, me: NodeNo, state: &MetadataState, now_ns: u64) -> Vec<(NodeNo, u64)> {
         let lessees = state.nodes.values().filter(|node| node.lease.grantors.contains(&me) && !node.state.is_gone());
         lessees
             .filter(|node| !state.has_forfeited(node.no))
-            .filter(is_silent)
+            .filter(|node| self.is_silent(node.no, &node.lease, now_ns))
             .map(|node| (node.no, node.lease.version))
             .collect()
     }
@@ -309,5 +317,22 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>, take_number: 
             member.change_lease(node, || Some(if is_held { LeaseChange::Revoke } else { LeaseChange::Forfeit }));
         }
         member.env.next_timer_tick(PERIOD).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_that_is_taken_back_has_time_for_its_first_renewal() {
+        let (mut leases, no) = (Leases { until_ns: u64::MAX, ..Leases::default() }, NodeNo(1));
+        let mut is_silent = |version, state, now_ms: u64| {
+            leases.is_silent(no, &NodeLease { version, state, grantors: Vec::new() }, now_ms * 1_000_000)
+        };
+        assert!(!is_silent(1, LeaseState::Held, 0));
+        assert!(is_silent(1, LeaseState::Held, 1600) && is_silent(2, LeaseState::Revoked, 1650));
+        assert!(!is_silent(3, LeaseState::Held, 1700) && !is_silent(3, LeaseState::Held, 3100));
+        assert!(is_silent(3, LeaseState::Held, 3300));
     }
 }
