@@ -8,13 +8,16 @@ use super::disk::can_save;
 use super::extras::{Words, ask_words};
 use super::faults::{Plan, crash, record_fault};
 use super::network::{below, chance};
-use super::runtime::{MachineClock, Sim, ms, sleep};
+use super::runtime::{MachineClock, Sim, ms, sleep, spawn_on};
 use super::{migrations, operator, restarts};
 use crate::process::Value;
+use futures::future::join_all;
 use larder_base::topology::NodeState;
+use larder_cluster::replicas::catch_up::catch_up;
 use larder_metadata::MetadataCommand;
 use larder_replication::raft::Group;
 use std::sync::Arc;
+use tokio::sync::oneshot;
 
 const INVARIANT: &str = "saved keys stay saved";
 const REPLY_TIMEOUT_MS: u64 = 5_000;
@@ -71,8 +74,25 @@ async fn ask(cluster: &Cluster, commands: &[Words]) -> Option<Vec<Value>> {
     None
 }
 
-/// SAVE, at an instant at which all nodes run and can. As a real node does, each lets its followers catch up first.
+/// Whether all nodes have caught up, as they do before a checkpoint.
+async fn catch_up_all(cluster: &Cluster) -> bool {
+    let each = cluster.running().into_iter().map(async |(index, _)| {
+        let (node, (done, result)) = (cluster.node(index)?, oneshot::channel());
+        spawn_on(node.pid, async move { _ = done.send(catch_up(&node.member.replicas).await) });
+        result.await.ok()
+    });
+    join_all(each).await.into_iter().all(|result| result == Some(true)) && cluster.off().is_empty()
+}
+
+/// SAVE, at an instant at which all nodes run and can, and have caught up.
 async fn save_all(cluster: &Cluster) -> bool {
+    let mut tries = 0..TRIES_MAX;
+    while !catch_up_all(cluster).await {
+        if tries.next().is_none() {
+            return false;
+        }
+        sleep(ms(75)).await;
+    }
     let nodes = || cluster.running().into_iter().filter_map(|(index, _)| cluster.node(index));
     let replicas = || nodes().flat_map(|node| node.member.replicas.groups());
     let position = |group: &Group<Sim>| (group.generation(), group.partition().last_applied());

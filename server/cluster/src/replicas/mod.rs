@@ -2,6 +2,7 @@
 
 mod announcements;
 pub(crate) mod assignment;
+pub mod catch_up;
 pub mod checkpoint;
 pub mod cut;
 pub mod manager;

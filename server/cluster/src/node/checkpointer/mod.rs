@@ -6,6 +6,7 @@ mod coordination;
 use super::ClusterNode;
 use super::startup_load::StartupLoad;
 use crate::disks::CheckpointUrgency;
+use crate::replicas::catch_up;
 use crate::replicas::checkpoint::WrittenCheckpoint;
 use crate::replicas::cut::Cut;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -30,8 +31,6 @@ use tokio::sync::oneshot;
 
 /// How often the save points are checked.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long a checkpoint waits for the followers on this node to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval while waiting for a running checkpoint.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 const IN_PROGRESS: &str = "ERR Background save already in progress";
@@ -190,7 +189,7 @@ impl Checkpointer {
         let saving = Arc::clone(self);
         let caught_up = (cut.is_none() && urgency != CheckpointUrgency::Last).then(|| self.catch_up()).flatten();
         let work = move || {
-            caught_up.inspect(|it| _ = it.recv_timeout(CATCH_UP_TIMEOUT));
+            caught_up.inspect(|it| _ = it.recv_timeout(catch_up::TIMEOUT));
             let _ = done.send(saving.save(before, urgency, cut));
             if std::mem::take(&mut saving.state.lock().again) {
                 // A failure has been logged and counted.
@@ -205,14 +204,13 @@ impl Checkpointer {
         Ok(result)
     }
 
-    /// Has the followers here apply all acknowledged writes. After a merge or split, a partition gets its keys from the
-    /// sections of other partitions in the same file, which must not lack what their leaders have saved.
+    /// Has the replicas here apply all acknowledged writes, unless a write-ahead log will have them.
     fn catch_up(&self) -> Option<std::sync::mpsc::Receiver<()>> {
         let is_needed = !self.cluster.is_alone() && self.cluster.replicas().wal().is_none();
         let runtime = tokio::runtime::Handle::try_current().ok().filter(|_| is_needed)?;
         let (cluster, (done, caught_up)) = (Arc::clone(&self.cluster), std::sync::mpsc::channel());
         runtime.spawn(async move {
-            join_all(cluster.replicas().groups().iter().map(|group| group.catch_up())).await;
+            catch_up::catch_up(cluster.replicas()).await;
             let _ = done.send(());
         });
         Some(caught_up)
