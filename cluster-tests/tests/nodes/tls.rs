@@ -204,6 +204,7 @@ fn a_node_that_others_refuse_needs_no_restart() {
         let reason = cluster[2].http("/readyz")?.1;
         if reason.contains("cannot be reached") { Ok(()) } else { Err(std::io::Error::other(reason)) }
     });
+    cluster[0].wait_for(View::Log, "Each node needs a current certificate for servers and clients");
     copy(&own);
     cluster.wait_ready();
     check(&cluster, "mended");

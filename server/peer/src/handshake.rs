@@ -81,9 +81,16 @@ impl PeerIdentity {
 /// The key of a cluster that any process on the machine may join.
 pub const NO_KEY: Vec<u8> = Vec::new();
 
+const PASSWORD_PREFIX: &[u8] = b"password:";
+
 /// The key by which a node proves that it knows the password with this digest.
 pub fn password_key(digest: &str) -> Vec<u8> {
-    [b"password:", digest.as_bytes()].concat()
+    [PASSWORD_PREFIX, digest.as_bytes()].concat()
+}
+
+/// Whether a key that stands in for the secret proves no more than a client's login does.
+pub(super) fn is_login(key: &[u8]) -> bool {
+    key == NO_KEY || key.starts_with(PASSWORD_PREFIX)
 }
 
 /// What a node's own configuration says about the user `default`, whose password stands in for a missing secret.
@@ -92,6 +99,8 @@ pub struct Password {
     pub digest: Option<String>,
     /// Whether the user is off, or lacks some rights. It then admits no node, since a node gets all data.
     pub is_limited: bool,
+    /// Whether a login also takes a certificate, even on this machine. It then admits a node only over TLS.
+    pub needs_certificate: bool,
 }
 
 /// The secret that the nodes of a cluster share; empty where none is set.
@@ -167,7 +176,7 @@ pub enum HandshakeError {
     )]
     Tls,
     /// A connection over TLS has failed.
-    #[error("TLS has failed: {0}")]
+    #[error("TLS has failed: {0}{remedy}", remedy = if is_refusal(.0) { CERTIFICATE_REMEDY } else { "" })]
     TlsFailed(io::Error),
     /// What answered is no Larder node.
     #[error("the other end is not a Larder peer port")]
@@ -178,12 +187,16 @@ pub enum HandshakeError {
     /// The proof was wrong.
     #[error(
         "the peer has another cluster secret, or it has none and another password (requirepass). A password admits a \
-         node only while the user default has all rights: otherwise, give all nodes the same LARDER_CLUSTER_SECRET"
+         node only while the user default has all rights, and only over TLS where all clients need a certificate: \
+         otherwise, give all nodes the same LARDER_CLUSTER_SECRET"
     )]
     Secret,
     /// The other end refused.
     #[error("refused by the peer: {0}")]
     Refused(String),
+    /// This node has refused the other end.
+    #[error("{0}")]
+    NotAdmitted(String),
     /// There was no reply in time.
     #[error("it did not answer in time")]
     Silent,
@@ -195,12 +208,22 @@ pub enum HandshakeError {
     Twin,
 }
 
+const CERTIFICATE_REMEDY: &str = ". Each node needs a current certificate for servers and clients, signed by a CA in the \
+                                  other's tls-ca-cert-file; the CA's own certificate does not do";
+
+/// Whether one end of a TLS handshake has refused the other.
+fn is_refusal(error: &io::Error) -> bool {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
+}
+
 impl HandshakeError {
     /// Whether one end has refused the secret or the certificate of the other.
     pub fn is_about_credentials(&self) -> bool {
-        let Self::TlsFailed(error) = self else { return matches!(self, Self::Secret) };
-        let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
+        match self {
+            Self::TlsFailed(error) => is_refusal(error),
+            _ => matches!(self, Self::Secret),
+        }
     }
 
     /// Whether the failure is permanent, so that retrying is useless.
@@ -265,7 +288,7 @@ pub(super) async fn accept(
         if let Err(reason) = admit(&other) {
             stream.write_u8(2).await?;
             write_message(stream, reason.as_bytes()).await?;
-            return Err(HandshakeError::Refused(reason));
+            return Err(HandshakeError::NotAdmitted(reason));
         }
         let identity = serde_json::to_vec(me).map_err(io::Error::other)?;
         let mac = tag(secret, b"listener", &mine, &theirs, &identity);

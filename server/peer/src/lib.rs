@@ -223,7 +223,7 @@ impl Peers {
                             // A port probe, such as a node makes at its own address.
                             Err(HandshakeError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                             // This node had no cluster yet: members tried to reach it a moment too soon.
-                            Err(HandshakeError::Refused(reason)) if was_guest || reason == NO_CLUSTER_YET => {}
+                            Err(HandshakeError::NotAdmitted(reason)) if was_guest || reason == NO_CLUSTER_YET => {}
                             Err(error) => peers.warn_refused(&address.ip(), &error),
                             Ok(()) => {}
                         }
@@ -251,13 +251,17 @@ impl Peers {
         };
         let certificates = self.tls().certificates;
         let me = PeerIdentity { accepts_tls: certificates.is_some(), ..self.me() };
-        let mut stream = Stream::accept(stream, certificates.as_ref()).await?;
+        let mut stream = Stream::accept(stream, certificates.as_ref()).await.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => HandshakeError::TlsFailed(error),
+            _ => error.into(),
+        })?;
         let is_refused = stream.is_plain() && self.tls_mode() == TlsMode::Yes;
         let admit = |other: &PeerIdentity| match is_refused {
             true => Err(WANTS_TLS.to_owned()),
             false => service.admit(other),
         };
-        let keys = self.keys(false);
+        // A node that is refused in any case learns the reason.
+        let keys = self.accepted_on(stream.is_plain() && !is_refused);
         let other = handshake::accept(&mut stream, &keys, &me, admit).await?;
         drop(place);
         self.run(stream, other, service).await;

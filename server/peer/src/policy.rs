@@ -1,7 +1,7 @@
 //! What a node demands of its peers: the keys that they may prove, and whether they must use TLS.
 
 use super::Peers;
-use super::handshake::{NO_KEY, Password, password_key};
+use super::handshake::{NO_KEY, Password, is_login, password_key};
 use super::tls::{PeerTls, TlsMode};
 use larder_base::ids::NodeNo;
 use std::sync::Arc;
@@ -34,6 +34,15 @@ impl Peers {
                 allowed.into_iter().chain(self.accepted_keys.lock().iter().cloned()).collect()
             })
         })
+    }
+
+    /// The keys that a caller may prove. In plaintext, it has shown no certificate.
+    pub(super) fn accepted_on(&self, is_plain: bool) -> Vec<Vec<u8>> {
+        let mut keys = self.keys(false);
+        if is_plain && self.secret.is_empty() && self.secret.password.needs_certificate {
+            keys.retain(|key| !is_login(key));
+        }
+        keys
     }
 
     pub fn has_secret(&self) -> bool {

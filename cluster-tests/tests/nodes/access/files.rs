@@ -208,4 +208,5 @@ fn a_user_whose_line_has_left_the_acl_file_ends_with_a_restart() {
     list(&["stays"]);
     restart(&mut cluster[1], &flags);
     wait_logins(&cluster, &["stays p", "made p"], &["first p", "loaded p"]);
+    cluster[1].wait_for(cluster_tests::process::View::Log, "a user was deleted at this start");
 }

@@ -22,6 +22,31 @@ fn ping(address: SocketAddr, security: &Security) -> Option<ClientConnection> {
 }
 
 #[test]
+fn where_all_clients_need_a_certificate_a_node_without_one_needs_the_secret() {
+    let directory = tempfile::tempdir().unwrap();
+    let (authority, secret) = (authority(directory.path()), directory.path().join("secret.txt"));
+    std::fs::write(&secret, "0123456789abcdef0123456789abcdef").unwrap();
+    for (name, shared, is_admitted) in [
+        ("open", vec![], false),
+        ("password", vec!["--requirepass=sesame".to_owned()], false),
+        ("secret", vec![format!("--cluster-secret-file={}", secret.display())], true),
+    ] {
+        let ports = Ports::pick();
+        let own = ["--port=0", &format!("--tls-port={}", ports.client), "--tls-cluster=no"].map(str::to_owned);
+        let place = NodeSite { ports: Some(ports), ..NodeSite::default() };
+        let flags = [&authority.flags("node")[..], &own, &shared].concat();
+        let mut first = Node::start(name, directory.path(), NodeOptions { flags, place, ..NodeOptions::default() });
+        first.wait_ready(LIMIT);
+        let options = NodeOptions { join: vec![first.peer_address()], flags: shared, ..NodeOptions::default() };
+        let mut second = Node::start(&format!("{name}-second"), directory.path(), options);
+        match is_admitted {
+            true => _ = second.wait_ready(LIMIT),
+            false => assert!(failure(&mut second).contains("only over TLS where all clients need a certificate")),
+        }
+    }
+}
+
+#[test]
 fn with_port_0_no_port_serves_plaintext_and_the_nodes_own_clients_still_work() {
     let (directory, ports) = (tempfile::tempdir().unwrap(), Ports::pick());
     let authority = authority(directory.path());

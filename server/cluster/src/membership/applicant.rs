@@ -198,6 +198,7 @@ impl Applicant<'_> {
             HandshakeError::Myself => Finding::Myself,
             HandshakeError::Secret => Finding::OtherSecret(error.to_string()),
             _ if error.is_final() => Finding::Hopeless(error.to_string()),
+            HandshakeError::TlsFailed(_) | HandshakeError::Refused(_) => Finding::Absent(error.to_string()),
             _ if peer.port != seed.port => Finding::Absent(format!(
                 "it answers, but not at its peer port {}: {error}. Is it a Larder node with a cluster secret, and is \
                  that its peer port?",

@@ -82,6 +82,10 @@ pub(super) async fn start(node: &Arc<Node>, is_restart: bool) -> Outcome {
     {
         return Err(failed(format!("the configured password and users cannot be put into force: {why}")));
     }
+    let users = node.users();
+    for (name, _) in state.users.all.iter().filter(|(name, _)| users.all.get(&name.0).is_none()) {
+        tracing::info!(user = %name.0.escape_ascii(), "a user was deleted at this start");
+    }
     lines.save(&**node).map_err(failed)?;
     watcher.record_acl_file(if is_undecided { earlier } else { AclRecord::default() }, true).map_err(failed)?;
     // The watcher tries again after a failure.
