@@ -53,7 +53,7 @@ impl Peers {
         certificates: Option<&PeerCertificates>,
         me: &PeerIdentity,
     ) -> Dialed {
-        for key in self.keys(true) {
+        for key in self.keys_on(certificates.is_none(), true) {
             let tcp = tcp::connect_to_any(addresses).await?;
             let mut stream = match certificates {
                 Some(certificates) => {

@@ -99,8 +99,6 @@ pub struct Password {
     pub digest: Option<String>,
     /// Whether the user is off, or lacks some rights. It then admits no node, since a node gets all data.
     pub is_limited: bool,
-    /// Whether a login also takes a certificate, even on this machine. It then admits a node only over TLS.
-    pub needs_certificate: bool,
 }
 
 /// The secret that the nodes of a cluster share; empty where none is set.

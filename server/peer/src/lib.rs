@@ -261,7 +261,7 @@ impl Peers {
             false => service.admit(other),
         };
         // A node that is refused in any case learns the reason.
-        let keys = self.accepted_on(stream.is_plain() && !is_refused);
+        let keys = self.keys_on(stream.is_plain() && !is_refused, false);
         let other = handshake::accept(&mut stream, &keys, &me, admit).await?;
         drop(place);
         self.run(stream, other, service).await;

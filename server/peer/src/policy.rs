@@ -22,7 +22,7 @@ impl Peers {
 
     /// The handshake keys. A node without a secret that does not know its cluster yet tries every key that it has. It
     /// accepts those that its own configuration allows, and those that a peer has accepted.
-    pub(super) fn keys(&self, is_dialing: bool) -> Vec<Vec<u8>> {
+    fn keys(&self, is_dialing: bool) -> Vec<Vec<u8>> {
         let password = &self.secret.password;
         self.secret.keys(|| {
             self.cluster_policy.get().and_then(|policy| policy.keys(password)).unwrap_or_else(|| {
@@ -36,10 +36,12 @@ impl Peers {
         })
     }
 
-    /// The keys that a caller may prove. In plaintext, it has shown no certificate.
-    pub(super) fn accepted_on(&self, is_plain: bool) -> Vec<Vec<u8>> {
-        let mut keys = self.keys(false);
-        if is_plain && self.secret.is_empty() && self.secret.password.needs_certificate {
+    /// The keys for one connection. In plaintext, the other end has shown no certificate.
+    pub(super) fn keys_on(&self, is_plain: bool, is_dialing: bool) -> Vec<Vec<u8>> {
+        let mut keys = self.keys(is_dialing);
+        // A node that is yet to join has no other key, and learns from the answer what it needs.
+        let is_joining = is_dialing && keys.iter().all(|key| is_login(key));
+        if is_plain && !is_joining && self.secret.is_empty() && self.tls.read().guards_logins {
             keys.retain(|key| !is_login(key));
         }
         keys

@@ -48,12 +48,14 @@ pub struct PeerTls {
     pub mode: Option<TlsMode>,
     /// Why a node with the same CA would refuse this one's certificate.
     pub obstacle: Option<String>,
+    /// Whether all clients need a certificate, even on this machine. A login then admits a node only over TLS.
+    pub guards_logins: bool,
 }
 
 impl Default for PeerTls {
     /// That of a node without a certificate.
     fn default() -> Self {
-        Self { certificates: None, mode: Some(TlsMode::No), obstacle: None }
+        Self { certificates: None, mode: Some(TlsMode::No), obstacle: None, guards_logins: false }
     }
 }
 

@@ -27,8 +27,7 @@ pub(super) fn from(settings: &Arc<Settings>) -> Result<ClusterSecret, String> {
     let password = settings.text(setting!("requirepass")).map(|password| digest(password.as_bytes()));
     // As for clients, a password in the line of `default` replaces `requirepass`.
     let digest = user_lines::default_password(settings).or(password);
-    let needs_certificate = settings.is_tls_only() && settings.get(setting!("tls-auth-clients")) == "yes";
-    let password = Password { digest, is_limited: user_lines::limit_default(settings), needs_certificate };
+    let password = Password { digest, is_limited: user_lines::limit_default(settings) };
     let before = Some(before.into_bytes()).filter(|before| !before.is_empty());
     Ok(now.or_before(before).or_password(password))
 }

@@ -28,6 +28,7 @@ fn where_all_clients_need_a_certificate_a_node_without_one_needs_the_secret() {
     std::fs::write(&secret, "0123456789abcdef0123456789abcdef").unwrap();
     for (name, shared, is_admitted) in [
         ("open", vec![], false),
+        ("later", vec!["--tls-auth-clients=no".to_owned()], false),
         ("password", vec!["--requirepass=sesame".to_owned()], false),
         ("secret", vec![format!("--cluster-secret-file={}", secret.display())], true),
     ] {
@@ -37,6 +38,10 @@ fn where_all_clients_need_a_certificate_a_node_without_one_needs_the_secret() {
         let flags = [&authority.flags("node")[..], &own, &shared].concat();
         let mut first = Node::start(name, directory.path(), NodeOptions { flags, place, ..NodeOptions::default() });
         first.wait_ready(LIMIT);
+        if name == "later" {
+            let mut client = Client::connect_by(first.address(), LIMIT, Some(&authority.client(None))).unwrap();
+            assert_eq!(client.say("CONFIG SET tls-auth-clients yes"), "OK");
+        }
         let options = NodeOptions { join: vec![first.peer_address()], flags: shared, ..NodeOptions::default() };
         let mut second = Node::start(&format!("{name}-second"), directory.path(), options);
         match is_admitted {

@@ -194,10 +194,13 @@ fn read(settings: &Settings) -> Result<TlsConfigs, String> {
         "optional" => TlsMode::Optional,
         _ => TlsMode::No,
     });
+    let guards_logins = settings.is_tls_only() && settings.get(setting!("tls-auth-clients")) == "yes";
     let peers = match &authorities {
-        Some(roots) => PeerTls { mode, ..for_peers(&own, as_client.as_ref().unwrap_or(&own), &provider, roots)? },
+        Some(roots) => {
+            PeerTls { mode, guards_logins, ..for_peers(&own, as_client.as_ref().unwrap_or(&own), &provider, roots)? }
+        }
         None if mode.is_none_or(|mode| mode == TlsMode::No) => {
-            PeerTls { certificates: None, mode, obstacle: Some(format!("{} is not set", FILES[2])) }
+            PeerTls { mode, obstacle: Some(format!("{} is not set", FILES[2])), ..PeerTls::default() }
         }
         None => return Err(format!("tls-cluster needs {}, the CA of the nodes' certificates", FILES[2])),
     };
@@ -229,7 +232,7 @@ fn for_peers(
     let obstacle = as_server.map(|error| explain(own, "server", error));
     let obstacle = obstacle.or_else(|| dialing.map(|error| explain(as_client, "client", error)));
     let (server, client) = (own.server(provider, Some(of_clients), false)?, as_client.client(provider, of_servers)?);
-    Ok(PeerTls { certificates: Some(PeerCertificates { server, client }), mode: None, obstacle })
+    Ok(PeerTls { certificates: Some(PeerCertificates { server, client }), mode: None, obstacle, guards_logins: false })
 }
 
 /// The node's certificate chain and private key.
