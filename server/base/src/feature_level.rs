@@ -171,6 +171,8 @@ impl FeatureLevel {
     /// A node for TLS only refuses plaintext from its own machine, the dashboard's data needs a login if clients do,
     /// and only a `default` user with all rights admits a node.
     pub const GUARDED_PORTS: Self = Self(6);
+    /// A partition records the key map under which it gets saved keys back.
+    pub const RECORDED_RESTORES: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

@@ -94,6 +94,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &transactional::PUBLISHED,
     &expire::RELEASE_TTLS,
     &expire::STEP_BACK,
+    &migration::BEGIN_RESTORE,
 ];
 
 #[cfg(test)]

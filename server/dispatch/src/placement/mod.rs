@@ -231,6 +231,7 @@ impl KeyPlacement {
         for partition in self.router.routes.partitions().iter() {
             let Some(state) = partition.enter().filter(|state| !state.has_uncommitted()) else { continue };
             state.keyspace.transactions().ownership().inspect(|own| self.router.routes.observe_key_map(&own.map));
+            state.keyspace.transactions().restoring().inspect(|map| self.router.routes.observe_key_map(map));
             let later = Ownership { partition: partition.id(), map: self.router.routes.sharded_map() };
             if matches!(state.role, Role::Solo | Role::Leader) && needs_repair(&state.keyspace, &later) {
                 behind.push((state.keyspace.ownership().map(|own| Arc::clone(&own.map)), later));
@@ -268,12 +269,13 @@ impl KeyPlacement {
         let own = own.unwrap_or_else(|| Arc::new(KeyMap::initial(state.initial_partitions(), later.map.seed)));
         let (id, restored) = (later.partition, &AtomicUsize::new(0));
         let restore = |mut items| {
-            let batch = self.router.step(id, encode_restore(&mut items, own.last_change_of(id)), ClientId::NONE);
+            let commands = encode_restore(&mut items, later, own.last_change_of(id), state.level);
+            let batch = self.router.step(id, commands, ClientId::NONE);
             restored.fetch_add(items.total_len(), Relaxed);
             async move {
                 let delivery = self.router.deliver(&batch, self.router.now()).await;
-                // All commands of the batch check the same state.
-                matches!(delivery, Delivery::Applied(replies) if replies.bytes.starts_with(b"+"))
+                let Delivery::Applied(replies) = delivery else { return false };
+                (0..replies.len()).all(|at| replies.get(at).starts_with(b"+"))
             }
         };
         let is_done = disks.read_moved_keys(&state, &own, later, waited, restore).await.is_ok();

@@ -83,6 +83,17 @@ pub static IMPORT: CommandSpec = CommandSpec {
     ..WRITE
 };
 
+/// BEGINRESTORE ownership. From then on, only a repair to that map or a later one changes the partition's own. Another
+/// migrator may not know of it, and its steps would leave the restored keys behind as stale copies.
+pub static BEGIN_RESTORE: CommandSpec = CommandSpec {
+    name: "beginrestore",
+    id: 0xFF38,
+    level: FeatureLevel::RECORDED_RESTORES,
+    summary: "Record the key map under which saved items are restored.",
+    handler: Handler::Write(begin_restore),
+    ..WRITE
+};
+
 /// RESTOREMOVED key item last-change. Fails unless the partition's last change is the expected one, so that it cannot
 /// replace what a client has written since REPAIRMAP.
 pub static RESTORE_MOVED: CommandSpec = CommandSpec {
@@ -263,11 +274,14 @@ fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     Ok(())
 }
 
-/// A RESTOREMOVED for each of `items`.
-pub fn encode_restore(items: &mut Keyspace, last_change: u64) -> BytesMut {
-    let mut batch = BytesMut::new();
+/// A RESTOREMOVED for each of `items`, which the partition owns under `later`.
+pub fn encode_restore(items: &mut Keyspace, later: &Ownership, last_change: u64, level: FeatureLevel) -> BytesMut {
+    let (mut batch, options) = (BytesMut::new(), CommandOptions { scope: Scope::OwnOnly, ..CommandOptions::default() });
+    if level >= BEGIN_RESTORE.level {
+        encode_words(&mut batch, &BEGIN_RESTORE, options, [&later.encode()[..]]);
+    }
     each_database(items, |items, _| {
-        let options = CommandOptions { database: items.database(), scope: Scope::OwnOnly, ..CommandOptions::default() };
+        let options = CommandOptions { database: items.database(), ..options };
         each_key(items, |items, key| {
             if let Some(item) = encode_item(items, key, None) {
                 encode_words(&mut batch, &RESTORE_MOVED, options, [key, &item, &last_change.to_le_bytes()]);
@@ -277,9 +291,19 @@ pub fn encode_restore(items: &mut Keyspace, last_change: u64) -> BytesMut {
     batch
 }
 
+fn begin_restore(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let later = Ownership::decode(&args[1]).ok_or(MALFORMED)?;
+    if !needs_repair(&context.keyspace, &later) {
+        return Err(CommandError::text(UNLOCKED));
+    }
+    context.keyspace.transactions_mut().begin_restore(later.map);
+    done(context, 0, reply)
+}
+
 fn restore_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let locks = context.keyspace.transactions();
-    let is_unrepaired = locks.ownership().map_or(0, Ownership::last_change) == number(&args[3])?;
+    let is_unrepaired = locks.ownership().map_or(0, Ownership::last_change) == number(&args[3])?
+        && (locks.restoring().is_some() || context.level < BEGIN_RESTORE.level);
     if !is_unrepaired || locks.range_holder().is_some() || context.keyspace.extent() != Extent::Own {
         return Err(CommandError::text(UNLOCKED));
     }
@@ -333,13 +357,15 @@ fn set_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
     done(context, 0, reply)
 }
 
-/// Whether a partition lacks a change that `later` records for it, and holds no lock that may still bring it.
+/// Whether a partition lacks a change that `later` records for it, and holds no lock that may still bring it. One with
+/// restored keys needs their map, or any later one.
 pub fn needs_repair(keyspace: &Keyspace, later: &Ownership) -> bool {
     let (version, last_change) = keyspace.ownership().map_or((0, 0), |own| (own.map.version, own.last_change()));
+    let restoring = keyspace.transactions().restoring();
     keyspace.extent() == Extent::Own
         && keyspace.transactions().range_holder().is_none()
         && version < later.map.version
-        && last_change != later.last_change()
+        && restoring.map_or(last_change != later.last_change(), |map| map.version <= later.map.version)
 }
 
 fn repair_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {

@@ -8,7 +8,7 @@ pub(crate) mod participant;
 pub(crate) mod undo;
 
 use crate::collections::limits::Limits;
-use crate::key_map::Ownership;
+use crate::key_map::{KeyMap, Ownership};
 use bytes::{BufMut, Bytes};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::UnixMs;
@@ -145,6 +145,8 @@ pub struct Transactions {
     pub(super) ownership: Option<Ownership>,
     /// The range lock of a migration step. It covers the keys that would enter or leave with this ownership.
     range: Option<(TransactionId, Ownership)>,
+    /// The map under which saved keys are being restored. Until a repair, the partition has keys that it does not own.
+    pub(super) restoring: Option<Arc<KeyMap>>,
     decisions: BTreeMap<TransactionId, Decision>,
     fences: BTreeMap<(NodeNo, u64), Fence>,
     bytes: usize,
@@ -186,9 +188,9 @@ impl Transactions {
         self.range.as_ref().map(|(id, _)| *id)
     }
 
-    /// Adds a range to an open lock. Returns false if a range is locked already.
+    /// Adds a range to an open lock. Returns false if a range is locked already, or keys are being restored.
     pub fn lock_range(&mut self, id: TransactionId, next: Ownership) -> bool {
-        let is_free = self.range.is_none() && self.locks.contains_key(&id);
+        let is_free = self.range.is_none() && self.restoring.is_none() && self.locks.contains_key(&id);
         if is_free {
             self.range = Some((id, next));
         }
@@ -200,6 +202,15 @@ impl Transactions {
     pub fn unlock_unprepared_range(&mut self) -> bool {
         let holder = self.range_holder().filter(|id| self.locks.get(id).is_some_and(|lock| lock.program.is_empty()));
         holder.and_then(|id| self.unlock(id)).is_some()
+    }
+
+    /// The map that a repair has to reach or pass, since keys were restored under it.
+    pub fn restoring(&self) -> Option<&Arc<KeyMap>> {
+        self.restoring.as_ref()
+    }
+
+    pub fn begin_restore(&mut self, map: Arc<KeyMap>) {
+        self.restoring = Some(map);
     }
 
     /// The ownership as last recorded, even in single-partition mode.
@@ -352,7 +363,8 @@ impl Transactions {
     /// The replicated state as bytes; none if there is none.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        if self.locks.is_empty() && self.decisions.is_empty() && self.fences.is_empty() && self.ownership.is_none() {
+        let has_maps = self.ownership.is_some() || self.restoring.is_some();
+        if self.locks.is_empty() && self.decisions.is_empty() && self.fences.is_empty() && !has_maps {
             return out;
         }
         put_number(&mut out, self.locks.len() as u64);
@@ -382,6 +394,7 @@ impl Transactions {
             out.put_slice(&id.to_bytes());
             put_bytes(&mut out, &next.encode());
         }
+        self.restoring.iter().for_each(|map| put_bytes(&mut out, &map.encode()));
         out
     }
 
@@ -412,6 +425,9 @@ impl Transactions {
         }
         if reader.varint()? > 0 {
             all.range = Some((TransactionId::read(reader)?, Ownership::decode(reader.bytes()?)?));
+        }
+        if !reader.is_empty() {
+            all.restoring = Some(Arc::new(KeyMap::decode(reader.bytes()?)?));
         }
         reader.is_empty().then_some(all)
     }
@@ -452,7 +468,7 @@ mod tests {
     fn only_a_range_lock_without_items_is_released_after_a_loss() {
         for program in [&b""[..], b"imports"] {
             let mut all = Transactions::default();
-            let map = Arc::new(crate::key_map::KeyMap::initial(2, HashSeed::default()));
+            let map = Arc::new(KeyMap::initial(2, HashSeed::default()));
             [1, 2].into_iter().for_each(|number| _ = all.begin(id(number), PartitionId(0), CONDITIONS));
             assert!(!all.unlock_unprepared_range());
             assert!(all.lock_range(id(1), Ownership { partition: PartitionId(1), map }));
@@ -461,6 +477,20 @@ mod tests {
             assert_eq!(all.range_holder().is_none(), program.is_empty());
             assert!(all.lock_of(id(2)).is_some());
         }
+    }
+
+    #[test]
+    fn a_partition_with_restored_keys_takes_no_step_of_a_migration_before_its_repair() {
+        let (mut keyspace, map) =
+            (Keyspace::new(HashSeed::default()), Arc::new(KeyMap::initial(2, HashSeed::default())));
+        let later = Ownership { partition: PartitionId(1), map: Arc::clone(&map) };
+        let all = keyspace.transactions_mut();
+        all.begin_restore(Arc::clone(&map));
+        assert_eq!(Transactions::decode(&all.encode()).unwrap().restoring(), Some(&map));
+        all.begin(id(1), PartitionId(0), CONDITIONS);
+        assert!(!all.lock_range(id(1), later.clone()));
+        keyspace.set_ownership(later.clone());
+        assert!(keyspace.transactions_mut().lock_range(id(1), later));
     }
 
     #[test]

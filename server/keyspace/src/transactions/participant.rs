@@ -46,7 +46,7 @@ impl Keyspace {
     pub fn set_ownership(&mut self, ownership: Ownership) {
         self.own.each_database(|region| region.watches.signal_all(|key| !ownership.owns(key)));
         self.void_leases_of(|key| !ownership.owns(key));
-        self.transactions.ownership = Some(ownership);
+        (self.transactions.ownership, self.transactions.restoring) = (Some(ownership), None);
     }
 
     /// Whether a change of `key` would set `token`. Not so once it has changed, also under a savepoint.
