@@ -76,6 +76,16 @@ impl Bench {
     }
 }
 
+/// The order of a table's keys shows their hashes. This one is that of Redis 8.8.
+#[test]
+fn every_byte_of_a_long_string_is_hashed() {
+    let script = "local all, pad, order = {}, string.rep('a', 500), '' \
+                  for i = 1, 8 do all[pad .. i .. pad] = i end \
+                  for _, i in pairs(all) do order = order .. i end \
+                  return order";
+    assert_eq!(Bench::new().run(script), "$8|37125468|");
+}
+
 #[test]
 fn arguments_that_would_overrun_a_stack_are_refused() {
     let mut bench = Bench::new();
