@@ -163,6 +163,11 @@ impl ReplyBuffer {
         self.exceeded
     }
 
+    /// Announces that at least `bytes` will follow. If they cannot fit, the limit counts as passed already.
+    pub fn expect(&mut self, bytes: usize) {
+        self.exceeded |= self.bytes.len().saturating_add(bytes) > self.length_max;
+    }
+
     /// Creates a buffer for the part of a reply whose header is not known yet. It inherits the remaining limit of this
     /// buffer.
     pub fn nested(&self) -> Self {

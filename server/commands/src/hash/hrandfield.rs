@@ -46,16 +46,11 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    let sample = RandomSample::new(&mut rng, count, hash.len())?;
-    let length = match &sample {
-        RandomSample::All => hash.len(),
-        RandomSample::Positions(places) => places.len(),
-    };
+    let sample = RandomSample::new(rng, count, hash.len())?;
     let nested = with_values && reply.version() == ProtocolVersion::Resp3;
-    reply.array_header(if with_values && !nested { 2 * length } else { length });
+    reply.array_header(sample.length() * if with_values && !nested { 2 } else { 1 });
     let mut text = Default::default();
-    let mut show = |(field, value): (larder_keyspace::collections::listpack::Element<'_>, _)| {
-        let value: larder_keyspace::collections::listpack::Element<'_> = value;
+    sample.write(reply, (|| hash.pairs(), |place| hash.at(place), hash.is_indexed()), |reply, (field, value)| {
         if nested {
             reply.array_header(2);
         }
@@ -63,17 +58,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         if with_values {
             reply.bulk(value.bytes(&mut text));
         }
-    };
-    match sample {
-        RandomSample::All => hash.pairs().for_each(show),
-        RandomSample::Positions(places) if hash.is_indexed() || places.len() < rng::FEW => {
-            places.into_iter().for_each(|place| show(hash.at(place)));
-        }
-        RandomSample::Positions(places) => {
-            let pairs: Vec<_> = hash.pairs().collect();
-            places.into_iter().for_each(|place| show(pairs[place]));
-        }
-    }
+    });
     Ok(())
 }
 

@@ -4,7 +4,6 @@ use crate::tips;
 use larder_engine::exec::rng;
 use larder_engine::exec::rng::{RandomSample, SeededRng};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
-use larder_keyspace::collections::listpack::Element;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static SRANDMEMBER: CommandSpec = CommandSpec {
@@ -43,22 +42,10 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    match RandomSample::new(&mut rng, count, set.len())? {
-        RandomSample::All => {
-            reply.array_header(set.len());
-            set.members().for_each(|member| reply.bulk(member.bytes(&mut text)));
-        }
-        RandomSample::Positions(places) => {
-            reply.array_header(places.len());
-            let mut show = |member: Element<'_>| reply.bulk(member.bytes(&mut text));
-            if set.is_indexed() || places.len() < rng::FEW {
-                places.into_iter().for_each(|place| show(set.at(place)));
-            } else {
-                let members: Vec<_> = set.members().collect();
-                places.into_iter().for_each(|place| show(members[place]));
-            }
-        }
-    }
+    let sample = RandomSample::new(rng, count, set.len())?;
+    reply.array_header(sample.length());
+    let members = (|| set.members(), |place| set.at(place), set.is_indexed());
+    sample.write(reply, members, |reply, member| reply.bulk(member.bytes(&mut text)));
     Ok(())
 }
 

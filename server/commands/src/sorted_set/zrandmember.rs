@@ -4,7 +4,6 @@ use crate::tips;
 use larder_engine::exec::rng;
 use larder_engine::exec::rng::{RandomSample, SeededRng};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
-use larder_keyspace::collections::listpack::Element;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ProtocolVersion, ReplyBuffer};
 
 pub static ZRANDMEMBER: CommandSpec = CommandSpec {
@@ -47,15 +46,16 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    let sample = RandomSample::new(&mut rng, count, set.len())?;
-    let length = match &sample {
-        RandomSample::All => set.len(),
-        RandomSample::Positions(places) => places.len(),
-    };
+    let sample = RandomSample::new(rng, count, set.len())?;
     let nested = with_scores && reply.version() == ProtocolVersion::Resp3;
-    reply.array_header(if with_scores && !nested { 2 * length } else { length });
+    reply.array_header(sample.length() * if with_scores && !nested { 2 } else { 1 });
+    let all = || {
+        let mut members = Vec::with_capacity(set.len());
+        set.visit(0, set.len(), false, &mut |member, score| members.push((member, score)));
+        members
+    };
     let mut text = Default::default();
-    let mut show = |member: Element<'_>, score| {
+    sample.write(reply, (all, |place| set.at(place), set.is_indexed()), |reply, (member, score)| {
         if nested {
             reply.array_header(2);
         }
@@ -63,24 +63,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         if with_scores {
             reply.double(score);
         }
-    };
-    match sample {
-        RandomSample::All => set.visit(0, set.len(), false, &mut show),
-        RandomSample::Positions(places) if set.is_indexed() || places.len() < rng::FEW => {
-            places.into_iter().for_each(|place| {
-                let (member, score) = set.at(place);
-                show(member, score);
-            });
-        }
-        RandomSample::Positions(places) => {
-            let mut members = Vec::with_capacity(set.len());
-            set.visit(0, set.len(), false, &mut |member, score| members.push((member, score)));
-            places.into_iter().for_each(|place| {
-                let (member, score) = members[place];
-                show(member, score);
-            });
-        }
-    }
+    });
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use super::number;
 use crate::{CommandError, Context};
 use larder_base::random::SplitMix;
+use larder_protocol::ReplyBuffer;
 use std::collections::HashSet;
 
 /// The random choices of one command, derived from its seed.
@@ -43,36 +44,66 @@ impl SeededRng {
 
 /// Sampling fewer positions than this from a small collection is faster by looking each of them up, although that means
 /// counting elements, than by listing all elements first.
-pub const FEW: usize = 8;
+const FEW: usize = 8;
+/// Longest sample with repetitions. It bounds how long the partition stays locked.
+const REPEATS_MAX: u64 = 1 << 24;
+/// The length of an empty string in a reply.
+const ELEMENT_BYTES_MIN: usize = 6;
 
 /// The elements that HRANDFIELD, SRANDMEMBER or ZRANDMEMBER returns.
-pub enum RandomSample {
-    /// All elements, in the order of the collection.
-    All,
-    /// The elements at these positions.
-    Positions(Vec<usize>),
+pub struct RandomSample {
+    rng: SeededRng,
+    /// The number of elements in the sample, and in the collection.
+    length: usize,
+    size: usize,
+    repeats: bool,
 }
 
-/// Longest sample with repetitions. It bounds the memory of the reply, and how long the partition stays locked.
-const REPEATS_MAX: u64 = 1 << 24;
-
 impl RandomSample {
-    /// Draws from a collection of `size` elements: up to `count` different ones or, if `count` is negative, `-count`
+    /// A sample from a collection of `size` elements: up to `count` different ones or, if `count` is negative, `-count`
     /// with repetitions.
     ///
     /// # Errors
     /// If more repetitions are asked for than one reply may hold.
-    pub fn new(rng: &mut SeededRng, count: i64, size: usize) -> Result<Self, CommandError> {
-        if count < 0 {
-            if count.unsigned_abs() > REPEATS_MAX {
-                return Err(CommandError::OutOfRange);
-            }
-            return Ok(Self::Positions((0..count.unsigned_abs()).map(|_| rng.below(size)).collect()));
+    pub fn new(rng: SeededRng, count: i64, size: usize) -> Result<Self, CommandError> {
+        let length = match count < 0 {
+            true if count.unsigned_abs() > REPEATS_MAX => return Err(CommandError::OutOfRange),
+            true => count.unsigned_abs() as usize,
+            false => size.min(count as usize),
+        };
+        Ok(Self { rng, length, size, repeats: count < 0 })
+    }
+
+    pub fn length(&self) -> usize {
+        self.length
+    }
+
+    /// Passes the elements to `show`, until the reply is too long. `all` lists the collection in its order, and `at`
+    /// looks a position up, in O(1) if the collection `is_indexed`.
+    pub fn write<E: Copy, I: IntoIterator<Item = E>>(
+        mut self,
+        reply: &mut ReplyBuffer,
+        (all, at, is_indexed): (impl FnOnce() -> I, impl Fn(usize) -> E, bool),
+        mut show: impl FnMut(&mut ReplyBuffer, E),
+    ) {
+        reply.expect(self.length * ELEMENT_BYTES_MIN);
+        if reply.is_over_bound() {
+            return;
         }
-        Ok(match usize::try_from(count) {
-            Ok(count) if count < size => Self::Positions(rng.distinct(count, size)),
-            _ => Self::All,
-        })
+        let mut show = |element| {
+            show(reply, element);
+            !reply.is_over_bound()
+        };
+        if !self.repeats && self.length == self.size {
+            all().into_iter().all(show);
+            return;
+        }
+        let listed = (!is_indexed && self.length >= FEW).then(|| Vec::from_iter(all()));
+        let mut show_at = |place: usize| show(listed.as_ref().map_or_else(|| at(place), |listed| listed[place]));
+        match self.repeats {
+            true => (0..self.length).all(|_| show_at(self.rng.below(self.size))),
+            false => self.rng.distinct(self.length, self.size).into_iter().all(show_at),
+        };
     }
 }
 
@@ -88,4 +119,24 @@ pub fn count(text: &[u8]) -> Result<i64, CommandError> {
         ));
     }
     Ok(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_ends_with_the_limit_of_its_reply_or_does_not_begin() {
+        for (count, expected) in [(-5, (5, false)), (-100, (10, true)), (-(1 << 24), (0, true)), (1 << 24, (3, false))]
+        {
+            let (mut reply, mut shown) = (ReplyBuffer::default(), 0);
+            reply.bound(1000);
+            let sample = RandomSample::new(SeededRng(SplitMix::new(0)), count, 3).unwrap();
+            sample.write(&mut reply, (|| 0..3, |place| place, true), |reply, _| {
+                reply.bulk(&[b'x'; 100]);
+                shown += 1;
+            });
+            assert_eq!((shown, reply.unbound()), expected, "{count}");
+        }
+    }
 }
