@@ -127,6 +127,11 @@ fn a_partition_without_a_majority_fails_at_once() {
     run(0..4, Focus::on(&[Feature::Sharded, Feature::LowLoad], &[Fault::LostMajority]));
 }
 
+#[test]
+fn a_script_commits_only_once_a_disk_has_it() {
+    run(0..6, Focus::on(&[Feature::LowLoad], &[Fault::HeldScript]));
+}
+
 /// The time is checked in `outages::failover`.
 #[test]
 fn a_failover_takes_at_most_one_and_a_half_seconds() {

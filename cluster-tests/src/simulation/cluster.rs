@@ -62,7 +62,7 @@ pub struct Cluster {
 }
 
 /// Peer ports are numbered from here; each new address takes the next one.
-const PORTS: u16 = 16_000;
+pub(super) const PORTS: u16 = 16_000;
 
 impl Cluster {
     /// A cluster without machines, whose metadata group has just been created. Without `persistence`, nodes have no

@@ -148,6 +148,8 @@ factors! {
         PlannedChanges: "planned-changes", 10;
         /// Any number of wall clocks are far ahead or behind for a while, and are then corrected.
         WrongClocks: "wrong-clocks", 20;
+        /// A script waits for a checkpoint, since one voter is away and the other two have just got snapshots.
+        HeldScript: "held-script", 5;
     }
 }
 
@@ -191,6 +193,7 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::LostMajority,
     Fault::PlannedChanges,
     Fault::WrongClocks,
+    Fault::HeldScript,
 ];
 
 /// Scenarios that bound how long commands take.
@@ -305,6 +308,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::SuddenPowerCut => power::cut_suddenly(cluster, plan.faults.contains(&Fault::Merge)).await,
         Fault::BadDisk => power::spoil_disk(cluster, index, no).await,
         Fault::LateDisk => power::delay_last_disk(cluster).await,
+        Fault::HeldScript => power::hold_script(cluster).await,
         Fault::SecondPowerCut => power::cut_twice(cluster).await,
         Fault::FullDisk => power::fill_disk(cluster, index, no),
         Fault::Shutdown => restarts::restart(cluster, index, no, ms(0), restarts::downtime()),

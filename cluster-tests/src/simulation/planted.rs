@@ -87,6 +87,7 @@ pub const COMMON: &[Row] = &[
     (Bug::PlanIsForgotten, &[], &[Crash, CrashTwo, Join]),
     (Bug::LogCountsTooEarly, &[Contention], &[PowerCut]),
     (Bug::UnsavedReplicasVote, &[LostMarkers], &[SecondPowerCut]),
+    (Bug::UnsavedScriptsCommit, &[LowLoad], &[HeldScript]),
     (Bug::DisksAreNotAsked, &[LostMarkers], &[KillBesideLaggard]),
     (Bug::LateDiskIsMissed, &[LostMarkers], &[LateDisk]),
     (Bug::OlderDiskWins, &[LostMarkers], &[BadDisk]),

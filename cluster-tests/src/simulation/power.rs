@@ -1,13 +1,16 @@
 //! Faults that a cluster survives only with persistence: power cuts and disk failures. None may lose an acknowledged
 //! write.
 
+use super::client::PORT;
 use super::cluster::Cluster;
 use super::disk::{DiskDamage, Victim};
+use super::extras::ask_words;
 use super::faults::{both_ways, crash, cut_for, others, record_fault};
 use super::judge::Event;
 use super::network::{below, chance};
 use super::node::Node;
 use super::runtime::{ENV, ms, sleep, spawn_on};
+use crate::process::Value;
 use larder_base::ids::NodeNo;
 use larder_replication::partition::Role;
 use std::sync::Arc;
@@ -116,6 +119,56 @@ pub(super) async fn cut_twice(cluster: &Arc<Cluster>) {
             return disks.iter().for_each(|disk| disk.stall_checkpoints(false));
         }
         sleep(ms(2)).await;
+    }
+}
+
+/// One voter is cut off, and the other two have gaps, as after snapshots. A script commits only once its leader has
+/// written a checkpoint, and then outlasts a power cut.
+pub(super) async fn hold_script(cluster: &Arc<Cluster>) {
+    const INVARIANT: &str = "a script commits only once a disk has it";
+    if !cluster.until_logged().await {
+        return;
+    }
+    let (key, nodes) = (format!("held{}", cluster.next_connection()), cluster.network.nodes());
+    let id = nodes[0].member.routes.key_map().partition_of(key.as_bytes());
+    let machine = |no: NodeNo| {
+        let index = cluster.running().into_iter().find(|(_, other)| *other == no)?.0;
+        cluster.node(index).zip(cluster.disk(index))
+    };
+    let voters = cluster.metadata.latest_state().partitions[id.index()].voters.clone();
+    let mut machines = Vec::from_iter(voters.iter().filter_map(|voter| machine(voter.node)));
+    let partition = |node: &Node| Arc::clone(node.member.routes.partitions().by_id(id));
+    machines.sort_by_key(|(node, _)| partition(node).role() != Role::Leader);
+    let [(leader, leaders_disk), (follower, followers_disk), (absent, _)] = &machines[..] else { return };
+    let away = absent.member.me.node;
+    cut_for(cluster, both_ways(away, others(cluster, away)), ms(7000));
+    sleep(ms(1000)).await;
+    for (node, disk) in &machines[..2] {
+        disk.stall_checkpoints(true);
+        node.member.replicas.wal().inspect(|wal| wal.note_gap(id));
+    }
+    let has_key = |node: &Node| partition(node).lock().keyspace.peek(key.as_bytes(), 0).is_some();
+    let script = ["EVAL", "return redis.call('incr', KEYS[1])", "1", &key].map(String::from).to_vec();
+    ask_words(cluster, &mut leader.connect(PORT), &[script], 100).await;
+    sleep(ms(3000)).await;
+    if has_key(follower) {
+        cluster.network.judge.report(INVARIANT, format!("{key} is committed without a checkpoint"));
+    }
+    let is_held = has_key(leader) && partition(leader).role() == Role::Leader;
+    leaders_disk.stall_checkpoints(false);
+    sleep(ms(2500)).await;
+    if is_held && partition(leader).role() == Role::Leader && !has_key(follower) {
+        cluster.network.judge.report(INVARIANT, format!("{key} and the checkpoint wait for each other"));
+    }
+    let is_committed = has_key(follower);
+    cut(cluster, None);
+    followers_disk.stall_checkpoints(false);
+    if cluster.until_logged().await && is_committed {
+        let mut open = cluster.connect().expect("all nodes run");
+        let replies = ask_words(cluster, &mut open, &[vec!["GET".into(), key.clone()]], 5000).await.0;
+        if replies.is_some_and(|replies| replies == [Value::Bulk(None)]) {
+            cluster.network.judge.report(INVARIANT, format!("{key} is lost"));
+        }
     }
 }
 

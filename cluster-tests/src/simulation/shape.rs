@@ -144,6 +144,7 @@ fn draw_size(factors: Factors) -> (usize, u16) {
     let is_sharded = factors.has(Feature::Sharded);
     let (machines, partitions) = match () {
         () if factors.has_any(&[Fault::Failover]) => (3, 12),
+        () if factors.has_any(&[Fault::HeldScript]) => (3, 1),
         () if factors.has_any(&[Fault::FullCache]) && is_sharded && chance(500) => (5, 5),
         () if factors.has_any(DELAYS) && is_sharded && chance(700) => (5, 5),
         () if factors.has_any(DELAYS) || factors.has_any(&[Fault::PlannedChanges]) => (3, 3),

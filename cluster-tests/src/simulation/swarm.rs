@@ -218,7 +218,10 @@ const NEEDS: &[(Factors, &[Feature])] = &[
     (faults(OUTAGES).union(faults(&[Fault::SavedKeys])), &[Feature::Sharded]),
     (faults(&[Fault::TotalOutage, Fault::SavedKeys]), &[Feature::Checkpoints]),
     (Factors::of(&[Feature::LostMarkers], DISK_FAULTS), &[Feature::Wal, Feature::SyncedWal]),
-    (faults(&[Fault::Rollback, Fault::ReplayPanic, Fault::FatalPanic]), &[Feature::Wal, Feature::SyncedWal]),
+    (
+        faults(&[Fault::Rollback, Fault::ReplayPanic, Fault::FatalPanic, Fault::HeldScript]),
+        &[Feature::Wal, Feature::SyncedWal],
+    ),
     (faults(RESTART_FAULTS).union(faults(&[Fault::PlannedOutage])), PERSISTENCE),
     (Factors::of(&[Feature::Protection], &[Fault::FullMemory]).union(faults(FULL_CACHES)), &[Feature::MemoryLimit]),
     (faults(&[Fault::ClockJump, Fault::ClockDrift]), &[Feature::ClockSkew]),
@@ -278,6 +281,11 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         faults(&[Fault::WrongClocks]),
         features(&[Feature::MemoryLimit, Feature::PreviousLevel]),
         "this scenario checks when keys vanish, and that clocks step back, which needs the newest level",
+    ),
+    (
+        faults(&[Fault::HeldScript]),
+        features(&[Feature::Sharded, Feature::Migrations, Feature::EarlyRepair]),
+        "this scenario follows one key in one partition with the same voters",
     ),
     (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),
     (

@@ -203,6 +203,8 @@ bugs! {
     LogCountsTooEarly: "log-counts-too-early",
     /// Replicas whose items are not on their disks yet may be most of the voters.
     UnsavedReplicasVote: "unsaved-copies-vote",
+    /// A script commits after two seconds, although no disk has it.
+    UnsavedScriptsCommit: "unsaved-scripts-commit",
     /// A new generation starts from a live replica, although the disks of the dead ones are further ahead.
     DisksAreNotAsked: "disks-are-not-asked",
     /// After a crash of all nodes, the others continue without a late one whose disk alone has acknowledged writes.

@@ -48,6 +48,8 @@ pub struct SpeculativeResults {
     has_events: bool,
     /// Dropped when the entry is committed or lost.
     waiting: Vec<oneshot::Sender<()>>,
+    /// Whether a follower has the entry, too, but it cannot commit before a checkpoint.
+    is_held: bool,
 }
 
 impl SpeculativeResults {
@@ -60,6 +62,7 @@ impl SpeculativeResults {
             outbox: Outbox::EMPTY,
             has_events: true,
             waiting: Vec::new(),
+            is_held: false,
         }
     };
 }
@@ -116,6 +119,16 @@ impl PartitionState {
     /// The uncommitted entry whose effects this replica holds, if any.
     pub fn speculative_entry(&self) -> Option<SpeculativeEntry> {
         self.uncommitted.as_ref().map(|uncommitted| uncommitted.entry)
+    }
+
+    /// Records that the speculative entry waits for a checkpoint, which must therefore not wait for it.
+    pub(crate) fn hold_speculative_entry(&mut self) {
+        let is_known = !self.has_lost_track();
+        self.uncommitted.iter_mut().for_each(|uncommitted| uncommitted.is_held = is_known);
+    }
+
+    pub(crate) fn is_speculative_entry_held(&self) -> bool {
+        self.uncommitted.as_ref().is_some_and(|uncommitted| uncommitted.is_held)
     }
 
     /// Records that the items come from a snapshot with the speculative effects of this entry.
@@ -301,6 +314,7 @@ impl Partition {
             outbox,
             has_events: state.emits_events(),
             waiting: Vec::new(),
+            is_held: false,
         });
         SpeculationOutcome::Propose(changes)
     }

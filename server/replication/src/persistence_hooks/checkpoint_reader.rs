@@ -117,6 +117,8 @@ impl Partition {
                 return Err(CheckpointObstacle::NotHere);
             }
             Some(_) if is_last => {}
+            // Its commit waits for this checkpoint.
+            Some(_) if state.is_speculative_entry_held() => {}
             // It may wait for a dead replica to be replaced, and that needs checkpoints.
             Some(_) if state.quarantined_ns().is_some_and(|ns| ns > QUARANTINE_WAIT_NS) => {}
             Some(_) => return Err(CheckpointObstacle::Busy),

@@ -14,8 +14,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use std::time::Duration;
 
-/// How long an entry is held if checkpoints of this node wait for its commit. Those of the follower's node may wait
-/// likewise, for another partition.
+/// How long the entry of a merge or split is held, since checkpoints of this node wait for its commit. Those of the
+/// follower's node may wait likewise, for another partition.
 const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until it may count that `follower`, which has a WAL gap, has the entries up to `index`. Returns false if
@@ -31,7 +31,7 @@ pub(in crate::raft) async fn until_recoverable<RT: AsyncRuntime>(
     tokio::select! {
         biased;
         leads = until_writes_commit(group, index) => leads,
-        leads = until_on_own_disk(group) => leads,
+        leads = until_on_own_disk(group, index) => leads,
         () = until_checkpoint_at(group, follower) => true,
         () = until_deadlocked(group) => true,
     }
@@ -55,12 +55,18 @@ async fn until_writes_commit<RT: AsyncRuntime>(group: &Group<RT>, index: u64) ->
     }
 }
 
-/// Waits until this replica could recover its whole log. Returns false if it has stopped.
-async fn until_on_own_disk<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
+/// Waits until this replica could recover its whole log, which a follower has up to `index`. Returns false if it has
+/// stopped.
+async fn until_on_own_disk<RT: AsyncRuntime>(group: &Group<RT>, index: u64) -> bool {
     let mut is_awaited = false;
     while is_unsaved(group, is_awaited) {
         is_awaited = true;
         RT::sleep(PAUSE).await;
+        // A script runs only while no entry is in flight, so the follower has its effects.
+        let mut state = group.partition.locked().await;
+        if state.applied.is_some_and(|id| id.index < index) {
+            state.hold_speculative_entry();
+        }
     }
     group.log.until_written::<RT>().await.is_ok()
 }
@@ -85,12 +91,12 @@ async fn until_checkpoint_at<RT: AsyncRuntime>(group: &Group<RT>, follower: Repl
     }
 }
 
-/// Resolves if a script, a merge or a split has waited too long: it keeps this node from writing a checkpoint.
+/// Resolves if a merge or a split has waited too long: it keeps this node from writing a checkpoint.
 async fn until_deadlocked<RT: AsyncRuntime>(group: &Group<RT>) {
     loop {
         RT::sleep(DEADLOCK_TIMEOUT).await;
         let state = group.partition.locked().await;
-        if state.has_uncommitted() || state.keyspace.extent().is_elsewhere() {
+        if state.keyspace.extent().is_elsewhere() || state.has_uncommitted() && planted(Bug::UnsavedScriptsCommit) {
             static UNSAVED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = UNSAVED.may_repeat() {
                 let partition = group.partition.id().0;
