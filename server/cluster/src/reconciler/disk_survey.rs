@@ -204,6 +204,11 @@ impl DiskSurvey {
         self.latest(partition).map(|offer| offer.position.progress())
     }
 
+    /// Whether the best disk has a quarantined replica.
+    pub(crate) fn is_quarantined(&self, partition: u16) -> bool {
+        self.latest(partition).is_some_and(|offer| offer.position.is_quarantined)
+    }
+
     /// The survey and the `living` replicas without the quarantined ones, which may lack an acknowledged write
     /// (decision 0049). `None` if there are none, or if they may have committed entries that no other has.
     pub(crate) fn without_quarantined(

@@ -142,7 +142,7 @@ struct Choice {
     survivor: Option<ReplicaId>,
     /// Whether a replica has entries that cannot be used, and that no disk has. Entries that were logged after the
     /// effects of a lost script cannot be applied on top of those effects, nor those after a merge or split that the
-    /// replica's node has missed.
+    /// replica's node has missed. A quarantined source lacks the write in which it has panicked.
     loses_entries: bool,
     /// How far the best disk has come, if quarantined replicas were passed over.
     sound_progress: Option<Progress>,
@@ -172,12 +172,15 @@ fn choose_among<N: ReconcilerNode>(
     let on_disk = disks.furthest(partition, record);
     let choice = Choice { sound_progress, ..choose(statuses, on_disk, needs_disks) };
     // A live replica that may lack writes would serve stale values.
-    let is_stale = !saved && state.prefers_empty(record);
+    let is_quarantined = |survivor: ReplicaId| statuses.iter().any(|(id, it)| *id == survivor && it.is_quarantined);
+    let is_stale = (!saved || choice.survivor.is_some_and(is_quarantined)) && state.prefers_empty(record);
     // Its log does not show whether it lacks keys that its sibling on that disk has handed over.
     let has_keys = has_switched || disks.has_split(partition, reached);
     let is_overtaken =
         statuses.iter().all(|(_, it)| has_keys && it.is_merged_away || has_switched && Some(it.usable()) <= on_disk);
-    Choice { survivor: choice.survivor.filter(|_| !(needs_disks && (is_stale || is_overtaken))), ..choice }
+    let survivor = choice.survivor.filter(|_| !(needs_disks && (is_stale || is_overtaken)));
+    let lacks_write = survivor.map_or_else(|| disks.is_quarantined(partition), is_quarantined);
+    Choice { survivor, loses_entries: choice.loses_entries || lacks_write, ..choice }
 }
 
 /// Chooses between the live replicas and the disks. `on_disk` is the last entry on any disk.

@@ -138,6 +138,8 @@ async fn a_quarantined_replica_begins_a_generation_only_for_entries_that_may_be_
         let record = leader.state().partitions[0].clone();
         let nodes = Vec::from_iter(record.voters.iter().map(|voter| voter.node.0));
         assert_eq!((record.generation, nodes, record.sound_progress), (2, vec![first], None), "{disks:?}, {is_alive}");
+        // Node 1 is chosen only without a majority of complete disks, and node 3 lacks the write of its panic.
+        assert_eq!(record.losses, u32::from(first != 2), "{disks:?}, {is_alive}");
     }
 }
 
