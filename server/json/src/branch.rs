@@ -43,6 +43,22 @@ impl Document {
         self.outer.memory_bytes() + size_of::<Seed>()
     }
 
+    /// Moves its pages to new blocks of the allocator, unless that would take long. Returns how many bytes have moved.
+    pub fn relocate(&mut self) -> usize {
+        const BYTES_MAX: usize = 4 << 20;
+        if self.memory_bytes() > BYTES_MAX {
+            return 0;
+        }
+        let mut branches = vec![&mut self.outer];
+        while let Some(branch) = branches.pop() {
+            for page in &mut branch.pages {
+                page.text = page.text.clone();
+                branches.extend(page.child.as_deref_mut());
+            }
+        }
+        self.memory_bytes()
+    }
+
     /// Panics if a sum or an index is wrong.
     pub fn check(&self) {
         self.outer.check();

@@ -6,11 +6,12 @@
 //! with no items, watches or snapshot reader takes no memory.
 
 use crate::changes::{self, ChangeKind};
+use crate::eviction::merged_order::victims_in_order;
+use crate::other_databases::Database;
 use crate::scanning::Visit;
 use crate::snapshot::reader::DatabaseSnapshotReader;
 use crate::storage::arena::Ref;
 use crate::storage::items::Items;
-use crate::storage::order::{Ranked, Walk};
 use crate::storage::table::Found;
 use crate::store::{Region, item_digest, victim};
 use crate::transactions::undo::DatabaseChange;
@@ -21,79 +22,6 @@ use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;
 use smallvec::SmallVec;
 use std::sync::Arc;
-
-struct Database {
-    items: Items,
-    watches: Watches,
-    snapshot_reader: Option<Box<DatabaseSnapshotReader>>,
-}
-
-impl Database {
-    fn bytes(&self) -> usize {
-        size_of::<Self>()
-            + self.items.bytes()
-            + self
-                .snapshot_reader
-                .as_ref()
-                .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes())
-    }
-
-    /// Whether the database can be dropped: it has no items, watches or readers.
-    fn is_idle(&self) -> bool {
-        self.items.table.len() == 0
-            && self.watches.is_empty()
-            && self.snapshot_reader.is_none()
-            && !crate::derived::has_readers(&self.items)
-    }
-}
-
-/// The databases that are not selected and not idle, sorted by number.
-#[derive(Default)]
-pub(super) struct Others {
-    list: Vec<(DatabaseNo, Box<Database>)>,
-    bytes: usize,
-}
-
-impl Others {
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.list.is_empty()
-    }
-
-    #[inline]
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    fn bytes_of(database: &Database) -> usize {
-        database.bytes() + size_of::<(DatabaseNo, Box<Database>)>()
-    }
-
-    fn find(&self, database: DatabaseNo) -> Result<usize, usize> {
-        self.list.binary_search_by_key(&database, |(number, _)| *number)
-    }
-
-    fn get(&self, database: DatabaseNo) -> Option<&Database> {
-        self.find(database).ok().map(|at| &*self.list[at].1)
-    }
-
-    fn take(&mut self, database: DatabaseNo) -> Option<Box<Database>> {
-        let at = self.find(database).ok()?;
-        let (_, taken) = self.list.remove(at);
-        self.bytes -= Self::bytes_of(&taken);
-        Some(taken)
-    }
-
-    /// Adds a database that is not in the list, unless it is idle.
-    fn put(&mut self, number: DatabaseNo, database: Box<Database>) {
-        if database.is_idle() {
-            return;
-        }
-        let at = self.find(number).unwrap_or_else(|at| at);
-        self.bytes += Self::bytes_of(&database);
-        self.list.insert(at, (number, database));
-    }
-}
 
 /// Statistics of a database, in one partition or in several.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -170,11 +98,21 @@ impl Region {
     /// Selects each database that is not idle in turn, the selected one first, and calls `visit`.
     pub(super) fn each_database(&mut self, mut visit: impl FnMut(&mut Self)) {
         visit(self);
-        if self.others.is_empty() {
-            return;
+        if !self.others.is_empty() {
+            self.visit_others(self.others.iter().map(|(number, _)| number).collect(), visit);
         }
+    }
+
+    /// [`Region::each_database`] without those that have no work for a background task, or for blocked clients.
+    pub(super) fn each_active_database(&mut self, mut visit: impl FnMut(&mut Self)) {
+        visit(self);
+        if !self.others.is_empty() {
+            self.visit_others(self.others.active().map(|(number, _)| number).collect(), visit);
+        }
+    }
+
+    fn visit_others(&mut self, others: SmallVec<DatabaseNo, 16>, mut visit: impl FnMut(&mut Self)) {
         let selected = self.database;
-        let others: SmallVec<DatabaseNo, 16> = self.others.list.iter().map(|(number, _)| *number).collect();
         for database in others {
             self.select(database);
             visit(self);
@@ -183,21 +121,24 @@ impl Region {
     }
 
     pub(super) fn all_watches(&self) -> impl Iterator<Item = &Watches> {
-        std::iter::once(&self.watches).chain(self.others.list.iter().map(|(_, database)| &database.watches))
+        std::iter::once(&self.watches).chain(self.others.iter().map(|(_, database)| &database.watches))
     }
 
     pub(super) fn all_items(&self) -> impl Iterator<Item = (DatabaseNo, &Items)> {
-        let others = self.others.list.iter().map(|(number, database)| (*number, &database.items));
+        let others = self.others.iter().map(|(number, database)| (number, &database.items));
         std::iter::once((self.database, &self.items)).chain(others)
     }
 
-    /// Calls `visit` with the items of every database. Reading an order refines it, so its memory usage may change
-    /// slightly.
-    fn refine<T>(&mut self, visit: impl FnOnce(&mut dyn Iterator<Item = (DatabaseNo, &mut Items)>) -> T) -> T {
-        let others = self.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
-        let result = visit(&mut std::iter::once((self.database, &mut self.items)).chain(others));
-        self.update_memory_accounting();
-        result
+    /// The items of the databases that [`Region::each_active_database`] visits.
+    pub(super) fn active_items(&self) -> impl Iterator<Item = (DatabaseNo, &Items)> {
+        let others = self.others.active().map(|(number, database)| (number, &database.items));
+        std::iter::once((self.database, &self.items)).chain(others)
+    }
+
+    /// Lets `read` walk the orders of a database, without selecting it. It must change no item.
+    #[inline]
+    pub(super) fn read_orders<R>(&mut self, database: DatabaseNo, read: impl FnOnce(&mut Items) -> R) -> Option<R> {
+        if database == self.database { Some(read(&mut self.items)) } else { self.others.read_orders(database, read) }
     }
 
     /// Calls `work` with the items of a database, without selecting it.
@@ -209,11 +150,6 @@ impl Region {
         let result = work(&mut taken.items);
         self.others.put(database, taken);
         Some(result)
-    }
-
-    /// Updates the memory accounting after orders were read.
-    pub(super) fn update_memory_accounting(&mut self) {
-        self.others.bytes = self.others.list.iter().map(|(_, database)| Others::bytes_of(database)).sum();
     }
 
     /// A pseudo-random number below `end`.
@@ -231,7 +167,7 @@ impl Region {
     }
 
     pub fn total_len(&self) -> usize {
-        self.all_items().map(|(_, items)| items.table.len()).sum()
+        self.len() + self.others.total_len()
     }
 
     pub fn len_of(&self, database: DatabaseNo) -> usize {
@@ -314,11 +250,12 @@ impl Region {
     /// Returns up to `limit` keys, from all databases, that [`Region::remove_expired`] has work for at `now`: first
     /// expired items, earliest deadline first, then hashes with expired fields.
     pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
-        let several = !self.others.is_empty();
+        let due = if self.others.is_empty() { Vec::new() } else { self.others.due(now) };
+        let (several, databases) = (!due.is_empty(), std::iter::once(self.database).chain(due.iter().copied()));
         let mut found: Vec<(UnixMs, DatabaseNo, Vec<u8>)> = Vec::new();
-        self.refine(|all| {
-            for (database, items) in all {
-                let before = found.len();
+        for database in databases.clone() {
+            let before = found.len();
+            self.read_orders(database, |items| {
                 items.walk_expired(now, |heap, (deadline, at)| {
                     let more = found.len() - before < limit;
                     if more {
@@ -326,8 +263,8 @@ impl Region {
                     }
                     more
                 });
-            }
-        });
+            });
+        }
         let order = |found: &mut Vec<(UnixMs, DatabaseNo, Vec<u8>)>, limit| {
             if several {
                 found.sort_by_key(|(deadline, ..)| *deadline);
@@ -337,7 +274,7 @@ impl Region {
         order(&mut found, limit);
         let left = limit - found.len();
         let mut fields = Vec::new();
-        for (database, items) in self.all_items() {
+        for (database, items) in databases.filter_map(|database| Some((database, self.items_of(database)?))) {
             let expired = items.field_deadlines.soonest_first().take(left).take_while(|(deadline, _)| *deadline <= now);
             fields.extend(expired.map(|(deadline, at)| (deadline, database, items.heap.key(at).to_vec())));
         }
@@ -348,7 +285,12 @@ impl Region {
     #[cfg(any(test, feature = "testing"))]
     pub fn next_deadline(&mut self) -> Option<UnixMs> {
         let fields = |items: &Items| items.field_deadlines.soonest_first().next().map(|(deadline, _)| deadline);
-        self.refine(|all| all.flat_map(|(_, items)| [items.soonest(), fields(items)]).flatten().min())
+        let all = Vec::from_iter(self.all_items().map(|(database, _)| database));
+        all.into_iter()
+            .filter_map(|it| self.read_orders(it, |items| [items.soonest(), fields(items)]))
+            .flatten()
+            .flatten()
+            .min()
     }
 
     /// [`Region::victims_of`] for several databases.
@@ -359,10 +301,7 @@ impl Region {
         take: &mut dyn FnMut(Victim<'_>) -> bool,
     ) {
         match order {
-            EvictionOrder::Recency | EvictionOrder::Deadline => {
-                victims_in_order(std::iter::once(&mut *self), group, take);
-                self.update_memory_accounting();
-            }
+            EvictionOrder::Recency | EvictionOrder::Deadline => victims_in_order(std::iter::once(self), group, take),
             _ => self.victims_of_samples(group, order, take),
         }
     }
@@ -407,13 +346,14 @@ impl Region {
     /// Whether an awaited key of any database was touched: changed, stored or removed.
     #[inline]
     pub fn has_touched(&self) -> bool {
-        self.watches.has_touched() || self.others.list.iter().any(|(_, other)| other.watches.has_touched())
+        self.watches.has_touched()
+            || !self.others.is_empty() && self.others.active().any(|(_, other)| other.watches.has_touched())
     }
 
     /// Returns the awaited keys that were touched since the last call, with the numbers of their first touches.
     pub fn take_touched(&mut self) -> Vec<(u64, DatabaseNo, Arc<[u8]>)> {
         let mut touched = Vec::new();
-        self.each_database(|keyspace| {
+        self.each_active_database(|keyspace| {
             let database = keyspace.database;
             touched.extend(keyspace.watches.take_touched().into_iter().map(|(turn, key)| (turn, database, key)));
         });
@@ -421,13 +361,13 @@ impl Region {
     }
 
     pub(super) fn snapshot_readers(&self) -> impl Iterator<Item = &DatabaseSnapshotReader> {
-        let others = self.others.list.iter().map(|(_, database)| &database.snapshot_reader);
+        let others = self.others.iter().map(|(_, database)| &database.snapshot_reader);
         std::iter::once(&self.snapshot_reader).chain(others).filter_map(|snapshot_reader| snapshot_reader.as_deref())
     }
 
     /// The databases whose snapshot readers have more data, each with the size of its backlog.
     pub(super) fn unread_snapshots(&self) -> SmallVec<(DatabaseNo, usize), 16> {
-        let others = self.others.list.iter().map(|(number, database)| (*number, &database.snapshot_reader));
+        let others = self.others.iter().map(|(number, database)| (number, &database.snapshot_reader));
         let all = std::iter::once((self.database, &self.snapshot_reader)).chain(others);
         let snapshot_readers = all.filter_map(|(number, snapshot_reader)| Some((number, snapshot_reader.as_deref()?)));
         snapshot_readers
@@ -472,55 +412,6 @@ impl Region {
     }
 }
 
-/// Offers the items of several regions, from all databases of an eviction group, in eviction order until `take` returns
-/// false. The caller must call [`Region::update_memory_accounting`] afterwards.
-pub(super) fn victims_in_order<'a>(
-    regions: impl Iterator<Item = &'a mut Region>,
-    group: EvictionGroup,
-    take: &mut dyn FnMut(Victim<'_>) -> bool,
-) {
-    let mut lines: Vec<Line<'_>> = Vec::new();
-    for region in regions {
-        let others = region.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
-        let all = std::iter::once((region.database, &mut region.items)).chain(others);
-        let wanted = all.filter(|(database, _)| region.policies.has(group, *database));
-        lines.extend(wanted.map(|(database, items)| Line::new(database, items)));
-    }
-    loop {
-        let first = lines.iter_mut().filter_map(|line| Some((line.head?, line))).min_by_key(|(head, _)| *head);
-        let Some(((_, at), line)) = first else { break };
-        if !take(victim(line.database, &line.items.heap, at)) {
-            break;
-        }
-        line.head = line.items.next(&mut line.walk);
-    }
-    lines.into_iter().for_each(|line| line.items.recency.end(line.walk));
-}
-
-/// A walk through one database's items in order, with the next item already looked up.
-struct Line<'a> {
-    database: DatabaseNo,
-    items: &'a mut Items,
-    walk: Walk,
-    head: Option<Ranked>,
-}
-
-impl<'a> Line<'a> {
-    fn new(database: DatabaseNo, items: &'a mut Items) -> Self {
-        let mut walk = Walk::default();
-        let head = items.next(&mut walk);
-        Self { database, items, walk, head }
-    }
-}
-
 #[cfg(test)]
 #[path = "databases_tests.rs"]
 mod tests;
-
-#[cfg(any(test, feature = "testing"))]
-impl Others {
-    /// Bytes of the boxes and the list, without the contents of the databases; to recompute the memory accounting.
-    pub(super) fn own_bytes(&self) -> usize {
-        self.list.len() * (size_of::<(DatabaseNo, Box<Database>)>() + size_of::<Database>())
-    }
-}

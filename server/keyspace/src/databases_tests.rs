@@ -347,3 +347,25 @@ fn digests_distinguish_databases_and_idle_ones_take_no_memory() {
     keyspace.swap_databases(DatabaseNo(9), DatabaseNo(0));
     assert_eq!((keyspace.memory_bytes(), keyspace.digest()), (before, zero));
 }
+
+#[test]
+fn small_databases_take_little_memory_and_only_those_with_work_are_visited() {
+    const COUNT: u16 = 1000;
+    let mut region = Region::new(SEED);
+    region.set_policy(EvictionPolicy::AllKeysLru);
+    // The last database has the oldest key, and the first the soonest deadline.
+    for (database, tick) in (0..COUNT).rev().zip(1..) {
+        region.select(DatabaseNo(database));
+        region.set_string(b"k", b"v", Deadline::At(10 + u64::from(database)), Some(tick));
+    }
+    assert!(region.memory_bytes() < usize::from(COUNT) * 2500, "{}", region.memory_bytes());
+    assert_eq!(region.active_items().count(), 1);
+    let mut victims = Vec::new();
+    region.victims_of(EvictionGroup::Under(EvictionPolicy::AllKeysLru), &mut |victim| {
+        victims.push(victim.database.0);
+        true
+    });
+    assert_eq!(victims, Vec::from_iter((0..COUNT).rev()));
+    assert_eq!(region.others.due(12), [1, 2].map(DatabaseNo));
+    assert_eq!(region.expired_keys(12, 9), [0, 1, 2].map(|database| (DatabaseNo(database), b"k".to_vec())));
+}

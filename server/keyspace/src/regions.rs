@@ -261,9 +261,9 @@ impl Keyspace {
 
     /// Frees the memory of removed strings that are no longer lent. To be called regularly.
     pub fn free_returned_strings(&mut self) {
-        if self.all().flat_map(Region::all_items).any(|(_, items)| items.heap.arena.frames().has_retired()) {
+        if self.all().flat_map(Region::active_items).any(|(_, items)| items.heap.arena.frames().has_retired()) {
             let free = |region: &mut Region| region.items.heap.arena.frames_mut().free_retired();
-            self.all_mut().for_each(|region| region.each_database(free));
+            self.all_mut().for_each(|region| region.each_active_database(free));
         }
     }
 
@@ -568,13 +568,9 @@ impl Keyspace {
 
     /// The databases that have items, with their statistics.
     pub fn stats(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseStats)> {
-        let mut all: Vec<(DatabaseNo, DatabaseStats)> = self.own.stats(now).collect();
-        for (database, stats) in self.others.iter().flat_map(|region| region.stats(now)) {
-            match all.iter_mut().find(|(known, _)| *known == database) {
-                Some((_, sum)) => sum.add(&stats),
-                None => all.push((database, stats)),
-            }
-        }
+        let mut all = Vec::from_iter(self.all().flat_map(|region| region.stats(now)));
+        all.sort_by_key(|(database, _)| *database);
+        all.dedup_by(|(database, stats), (known, sum)| (database == known).then(|| sum.add(stats)).is_some());
         all
     }
 

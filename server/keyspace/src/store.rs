@@ -4,11 +4,11 @@ use crate::cache::{Feeds, Leases};
 use crate::change_log::ChangeLog;
 use crate::changes::{self, ChangeKind};
 use crate::collections::limits::Limits;
-use crate::databases::Others;
 use crate::eviction::recency::AccessTracking;
 use crate::key_history::KeyHistories;
 use crate::lookup::LiveItem;
 use crate::miss_ratio::Lookups;
+use crate::other_databases::Others;
 use crate::snapshot::reader::{Change, DatabaseSnapshotReader};
 use crate::storage::arena::Ref;
 use crate::storage::deadlines::Deadlines;
@@ -480,6 +480,7 @@ impl Region {
         let mut items = Items::new(self.seed);
         items.keep(&self.policies, database);
         items.lfu = self.items.lfu;
+        items.recency.report_like(&self.items.recency);
         items.heap.feeds = self.feeds.of(database).cloned();
         items
     }
@@ -620,7 +621,7 @@ impl Region {
                 .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.check());
             bytes += keyspace.items.check() + snapshot_reader;
         });
-        assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.own_bytes() + self.leases.bytes());
+        assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.check() + self.leases.bytes());
     }
 
     /// Keys of the items that may be evicted, with their last access, least recently used first. Empty if the policy

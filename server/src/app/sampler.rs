@@ -1,6 +1,5 @@
 //! Periodic measurements: command rate, peak memory and resident memory.
 
-use super::freed_memory::FreedMemory;
 use super::node::{Node, index_usage};
 use super::{huge_pages, system};
 use larder_base::clock;
@@ -100,7 +99,7 @@ fn bound_compression(node: &Node) {
 
 /// Samples until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
-    let (mut huge_pages, mut freed) = (false, FreedMemory::default());
+    let mut huge_pages = false;
     for round in 0..=u64::MAX {
         if round == STARTUP_ROUNDS {
             tokio::task::spawn_blocking(larder_keyspace::release_program_pages);
@@ -119,10 +118,6 @@ pub(super) async fn run(node: Arc<Node>) {
         // This also records the peak.
         let stats = CachedStats::of(&*node);
         huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);
-        // The program's own pages come and go regardless of the allocator.
-        if system::own_resident_bytes().is_some_and(|resident| freed.is_due(resident as u64, stats.memory.used)) {
-            give_back(&node);
-        }
         *node.clients.cached_stats.write() = stats;
         index_usage::measure(&node);
         node.publish_status();

@@ -170,6 +170,7 @@ pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
     let core = cores.handle(0);
     core.spawn(sampler::run(Arc::clone(node)).boxed());
     core.spawn(sampler::watch_resident(Arc::clone(node)).boxed());
+    core.spawn(super::freed_memory::run(Arc::clone(node)).boxed());
     core.spawn(super::container::watch(Arc::clone(node)).boxed());
     // Connections gather on the first cores.
     cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(node)).boxed());

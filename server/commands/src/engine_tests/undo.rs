@@ -6,6 +6,7 @@ use larder_base::ids::DatabaseNo;
 use larder_base::random::SplitMix;
 use larder_engine::spec::{CommandSpec, table};
 use larder_keyspace::collections::limits::Limits;
+use larder_keyspace::compaction::{Cursor, compact};
 use larder_keyspace::compression::{CompressionMode, Compressor, Pressure};
 use larder_keyspace::{EvictionPolicy, Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader, WatchToken};
 use std::sync::atomic::Ordering;
@@ -210,6 +211,29 @@ fn compression_changes_no_reply_and_no_digest() {
     let counts =
         (0..60).map(|seed| std::panic::catch_unwind(|| compressed(seed)).unwrap_or_else(|_| panic!("seed {seed}")));
     assert!(counts.sum::<u64>() > 500, "hardly any value was compressed");
+}
+
+#[test]
+fn compaction_changes_no_reply_no_digest_and_no_accounted_size() {
+    for seed in 0..18 {
+        let (mut tested, mut replica, mut cursor) = (bench(seed), bench(seed), Cursor::default());
+        let mut commands = Commands { random: SplitMix::new(seed), family: seed as usize % FAMILIES.len(), now: 0 };
+        let mut ends = 0;
+        for _ in 0..20 {
+            commands.now = replica.now + 50;
+            (tested.now, replica.now) = (commands.now, commands.now);
+            round(&mut tested, &mut replica, &mut commands);
+            let before = tested.keyspace.memory_bytes();
+            for _ in 0..10 {
+                cursor = compact(&mut tested.keyspace, cursor, 500).unwrap_or_else(|| {
+                    ends += 1;
+                    Cursor::default()
+                });
+            }
+            assert_eq!(tested.keyspace.memory_bytes(), before, "seed {seed}");
+        }
+        assert!(ends > 0, "seed {seed}");
+    }
 }
 
 #[test]

@@ -310,7 +310,7 @@ impl Keyspace {
     }
 
     pub fn has_pending_invalidations(&self) -> bool {
-        self.all().flat_map(Region::all_items).any(|(_, items)| items.heap.pending.is_some())
+        self.all().flat_map(Region::active_items).any(|(_, items)| items.heap.pending.is_some())
     }
 
     /// Writes pending invalidations into about `count` items of each database that has any, shared among the regions.
@@ -318,7 +318,7 @@ impl Keyspace {
     pub fn sweep(&mut self, count: usize) -> Sweep {
         let (mut all, count) = (Sweep::default(), count.div_ceil(self.regions().into()));
         for region in self.all_mut() {
-            region.each_database(|region| {
+            region.each_active_database(|region| {
                 let Sweep { visited, found } = region.sweep(count);
                 all = Sweep { visited: all.visited + visited, found: all.found + found };
             });

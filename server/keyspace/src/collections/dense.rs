@@ -10,13 +10,14 @@
 //! names are scattered in memory.
 
 use crate::HashSeed;
+use crate::compaction::relocate;
 use crate::memory::prefetch::prefetch_line;
 use crate::storage::table::{Hashes, Table};
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
 /// Elements in a page. Growing adds pages, so that nothing is moved and little is wasted.
-const PAGE: usize = 32;
+pub(super) const PAGE: usize = 32;
 /// Initial capacity of the first page. Small, because many collections have few elements.
 const FEW: usize = 4;
 
@@ -29,6 +30,9 @@ pub(crate) trait NamedElement {
 
     /// Prefetches its allocations.
     fn prefetch_memory(&self);
+
+    /// Moves its allocations to [new blocks](crate::compaction).
+    fn relocate(&mut self);
 }
 
 pub(crate) struct Dense<E> {
@@ -215,6 +219,16 @@ impl<E: NamedElement> Dense<E> {
         let mut element = self.pages[last as usize / PAGE].pop().expect("it was pushed");
         std::mem::swap(&mut self.pages[place as usize / PAGE][place as usize % PAGE], &mut element);
         self.pages[last as usize / PAGE].push(element);
+    }
+
+    /// Moves a page with its elements, and the table's segment of the same number, to [new blocks](crate::compaction).
+    /// Returns about how many bytes that is; `None` if there is no such page.
+    pub(crate) fn relocate(&mut self, number: usize) -> Option<usize> {
+        let page = self.pages.get_mut(number)?;
+        page.iter_mut().for_each(E::relocate);
+        self.hashes.0[number] = self.hashes.0[number].clone();
+        self.table.relocate(number);
+        Some(relocate(page) + page.iter().map(E::heap_bytes).sum::<usize>())
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &E> + Clone {

@@ -44,6 +44,10 @@ impl LargeList {
         self.node_bytes + self.nodes.capacity() * size_of::<Node>()
     }
 
+    pub(super) fn relocate(&mut self, part: usize) -> Option<usize> {
+        self.nodes.get_mut(part).map(Node::relocate)
+    }
+
     /// The size of all entries. Only called while they are few: when Redis would store them in one listpack.
     fn entry_bytes(&self) -> usize {
         self.nodes.iter().map(|node| node.entries().len()).sum()

@@ -171,6 +171,19 @@ impl Large {
         }
     }
 
+    /// Moves one part to [new blocks](crate::compaction), and returns its bytes. `None` after the last part.
+    pub(crate) fn relocate(&mut self, part: usize) -> Option<usize> {
+        match self {
+            Self::Hash(hash) => hash.relocate(part),
+            Self::List(list) => list.relocate(part),
+            Self::Set(set) => set.relocate(part),
+            Self::SortedSet(set) => set.relocate(part),
+            Self::Stream(stream) => stream.relocate(part),
+            Self::Json(document) => (part == 0).then(|| document.relocate()),
+            Self::Bloom(_) => None,
+        }
+    }
+
     /// Drops the collection; on another thread if that takes long.
     pub(crate) fn drop_lazily(self: Box<Self>) {
         let elements = if let Self::Stream(stream) = &*self { stream.weight() } else { self.len() };

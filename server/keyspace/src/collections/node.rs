@@ -44,6 +44,10 @@ impl Node {
         if self.buffer.capacity() == 0 { 0 } else { super::allocated_bytes(self.buffer.capacity()) }
     }
 
+    pub(super) fn relocate(&mut self) -> usize {
+        crate::compaction::relocate(&mut self.buffer)
+    }
+
     /// Whether an element of this length may be added (Redis: `_quicklistNodeAllowInsert`).
     pub(super) fn has_room(&self, length: usize, limit: NodeLimit) -> bool {
         const ESTIMATE: usize = 8;

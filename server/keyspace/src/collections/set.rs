@@ -22,6 +22,10 @@ impl NamedElement for Member {
     fn prefetch_memory(&self) {
         self.0.prefetch_memory();
     }
+
+    fn relocate(&mut self) {
+        self.0.relocate();
+    }
 }
 
 pub struct LargeSet(Dense<Member>);
@@ -41,6 +45,10 @@ impl Inverse {
 impl LargeSet {
     pub(super) fn new(seed: HashSeed) -> Self {
         Self(Dense::new(seed))
+    }
+
+    pub(super) fn relocate(&mut self, part: usize) -> Option<usize> {
+        self.0.relocate(part)
     }
 
     pub(super) fn len(&self) -> usize {

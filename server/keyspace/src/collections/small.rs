@@ -2,6 +2,7 @@
 
 use larder_base::allocation::allocated_bytes;
 
+use crate::compaction::BLOCK_BYTES_MAX;
 use crate::memory::prefetch::prefetch_address;
 use triomphe::ThinArc;
 
@@ -37,6 +38,13 @@ impl SmallBytes {
         match self {
             Self::Inline { length, bytes } => &bytes[..usize::from(*length)],
             Self::Heap(bytes) => &bytes.slice,
+        }
+    }
+
+    /// Moves the allocation to a [new block](crate::compaction).
+    pub(super) fn relocate(&mut self) {
+        if (1..=BLOCK_BYTES_MAX).contains(&self.heap_bytes()) {
+            *self = Self::new(self.bytes());
         }
     }
 

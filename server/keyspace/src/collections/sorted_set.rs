@@ -1,6 +1,6 @@
 //! Sorted sets: members sorted by score, and those with equal scores by their bytes.
 
-use super::dense::{Dense, NamedElement};
+use super::dense::{Dense, NamedElement, PAGE};
 use super::inverse::Recorder;
 use super::listpack::{self, Element, Elements, Needle};
 use super::small::SmallBytes;
@@ -25,6 +25,10 @@ impl NamedElement for ScoredMember {
 
     fn prefetch_memory(&self) {
         self.member.prefetch_memory();
+    }
+
+    fn relocate(&mut self) {
+        self.member.relocate();
     }
 }
 
@@ -87,6 +91,11 @@ fn comparison(members: &Dense<ScoredMember>, score: f64, member: &[u8]) -> impl 
 impl LargeSortedSet {
     pub(super) fn new(seed: HashSeed) -> Self {
         Self { members: Dense::new(seed), order: Tree::new() }
+    }
+
+    pub(super) fn relocate(&mut self, part: usize) -> Option<usize> {
+        self.order.relocate(part * PAGE..(part + 1) * PAGE);
+        self.members.relocate(part)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -7,8 +7,10 @@
 //! Members with equal scores are sorted by their bytes, which the tree does not know. So callers pass a comparison with
 //! an entry, or a predicate that holds for all entries before a certain point and for none after it.
 
+use crate::compaction::relocate;
 use crate::memory::prefetch::prefetch_line;
 use std::cmp::Ordering;
+use std::ops::Range;
 
 const FANOUT: usize = 64;
 
@@ -112,6 +114,26 @@ impl Node {
         match self {
             Self::Leaf(entries) => entries.len() as u32,
             Self::Inner(children) => children.iter().map(|child| child.count).sum(),
+        }
+    }
+
+    /// Moves the nodes whose first entries have these ranks. Its own first entry has the rank `first`.
+    fn relocate(&mut self, mut first: usize, ranks: &Range<usize>) {
+        match self {
+            Self::Leaf(entries) if ranks.contains(&first) => _ = relocate(entries),
+            Self::Leaf(_) => {}
+            Self::Inner(children) => {
+                if ranks.contains(&first) {
+                    relocate(children);
+                }
+                for child in children {
+                    let end = first + child.count as usize;
+                    if first < ranks.end && ranks.start < end {
+                        child.node.relocate(first, ranks);
+                    }
+                    first = end;
+                }
+            }
         }
     }
 
@@ -244,6 +266,11 @@ impl Tree {
     pub(super) fn new() -> Self {
         let mut nodes = Nodes::default();
         Self { root: Node::Leaf(Node::leaf(&mut nodes)), length: 0, nodes }
+    }
+
+    /// Moves the nodes that begin at these ranks to [new blocks](crate::compaction).
+    pub(super) fn relocate(&mut self, ranks: Range<usize>) {
+        self.root.relocate(0, &ranks);
     }
 
     pub(super) fn bytes(&self) -> usize {

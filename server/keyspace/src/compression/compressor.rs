@@ -73,6 +73,7 @@ struct Location {
     region: usize,
     database: DatabaseNo,
     bytes: usize,
+    is_compressed: bool,
 }
 
 impl Location {
@@ -177,6 +178,7 @@ impl Compressor {
                         region,
                         database,
                         bytes: items.content_bytes(),
+                        is_compressed: items.heap.compression.is_some(),
                     }));
                 }
             });
@@ -185,7 +187,7 @@ impl Compressor {
         let (mut outcome, mut may_train) = (PassOutcome::default(), true);
         for database in locations.chunk_by(|one, other| one.database == other.database) {
             let encoder = self.encoder_for(database, keyspaces, pressure, now, &mut may_train);
-            for location in database {
+            for location in database.iter().filter(|location| encoder.is_some() || location.is_compressed) {
                 let job = location.with(keyspaces, |items| {
                     self.configure(items, *location, encoder.as_ref(), pressure);
                     if pressure.needed_bytes > 0 && outcome.swept_bytes >= pressure.needed_bytes {

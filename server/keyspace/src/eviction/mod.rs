@@ -8,9 +8,10 @@ pub(crate) mod frequency;
 pub(crate) mod hit_density;
 #[cfg(test)]
 pub(crate) mod look_aside;
+pub(crate) mod merged_order;
 pub(crate) mod policies;
 pub(crate) mod protection;
 pub(crate) mod recency;
-pub(crate) mod unevictable;
+mod unevictable;
 mod unreported_reads;
 pub(crate) mod victims;

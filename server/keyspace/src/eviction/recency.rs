@@ -260,6 +260,18 @@ impl Recency {
         self.unreported = Some(Box::new(UnreportedReads::after(uses.newest)));
     }
 
+    /// Takes part in the next round of reports if `other` does.
+    pub(crate) fn report_like(&mut self, other: &Self) {
+        self.unreported = other.unreported.as_ref().map(|_| Box::default());
+    }
+
+    /// Whether it has pages to revisit, or takes part in the next round of reports or the next sweep.
+    pub(crate) fn has_work(&self, uses: &AccessRecords) -> bool {
+        self.is_revisiting()
+            || self.unreported.as_ref().is_some_and(|reads| !reads.is_settled(uses.newest))
+            || self.deferred_reads.as_ref().is_some_and(|reads| !reads.is_empty())
+    }
+
     /// Begins the next round of reports. The last one must have ended.
     pub(super) fn begin_round(&mut self, uses: &AccessRecords) {
         self.unreported.get_or_insert_default().begin_round(uses.newest);

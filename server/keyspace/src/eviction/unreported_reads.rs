@@ -109,6 +109,12 @@ impl UnreportedReads {
         self.round.reverse();
     }
 
+    /// Whether a further round would change nothing.
+    pub fn is_settled(&self, newest: Tick) -> bool {
+        let lists = [&self.waiting, &self.round, &self.released];
+        self.since == newest + 1 && self.hold.is_none() && lists.iter().all(|list| list.is_empty())
+    }
+
     /// The items that this round has yet to report, the next one last.
     pub fn round(&self) -> &[u64] {
         &self.round

@@ -3,8 +3,9 @@
 use super::access_log::{Access, AccessKind, AccessReport, GROUP, Horizon};
 use super::deferred_reads::Sweeper;
 use super::frequency::{self, SAMPLES};
+use super::merged_order::victims_in_order;
 use super::recency::AccessTracking;
-use super::unevictable::{DRAWS, bytes_without_ttl, spared_bytes};
+use super::unevictable::{DRAWS, bytes_without_ttl, kept_bytes, spared_bytes};
 use crate::collections::CollectionKind;
 use crate::miss_ratio::shadow::ShadowCaches;
 use crate::miss_ratio::{Event, Lookups, Tap};
@@ -15,7 +16,7 @@ use crate::storage::items::Items;
 use crate::storage::order::Walk;
 use crate::storage::table::Found;
 use crate::store::{Region, victim};
-use crate::{EvictionGroup, EvictionOrder, EvictionPolicy, Keyspace, PrefetchStep, Victim, databases};
+use crate::{EvictionGroup, EvictionOrder, EvictionPolicy, Keyspace, PrefetchStep, Victim};
 use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::ids::DatabaseNo;
 use parking_lot::Mutex;
@@ -34,10 +35,7 @@ impl Keyspace {
         }
         match self.policies().of_group(group).order() {
             None => {}
-            Some(EvictionOrder::Recency | EvictionOrder::Deadline) => {
-                databases::victims_in_order(self.all_mut(), group, take);
-                self.all_mut().for_each(Region::update_memory_accounting);
-            }
+            Some(EvictionOrder::Recency | EvictionOrder::Deadline) => victims_in_order(self.all_mut(), group, take),
             Some(_) => self.victims_of_samples(group, take),
         }
     }
@@ -99,7 +97,10 @@ impl Keyspace {
     /// Returns a slice of the items that patterns no longer protect to the order of eviction. False if none was left.
     pub fn revisit_unprotected(&mut self) -> bool {
         let next = self.all().enumerate().find_map(|(place, region)| {
-            region.all_items().find(|(_, items)| items.recency.is_revisiting()).map(|(database, _)| (place, database))
+            region
+                .active_items()
+                .find(|(_, items)| items.recency.is_revisiting())
+                .map(|(database, _)| (place, database))
         });
         let Some((place, database)) = next else { return false };
         self.region_mut(place).with_items(database, |items| items.recency.revisit(&mut items.heap)).is_some()
@@ -196,9 +197,12 @@ impl Keyspace {
     /// are never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
         // Rounds begin together, so that the first databases cannot starve the others.
-        if self.all().flat_map(Region::all_items).all(|(_, items)| items.recency.round().is_empty()) {
+        if self.all().flat_map(Region::active_items).all(|(_, items)| items.recency.round().is_empty()) {
             let begin = |region: &mut Region| region.items.recency.begin_round(&region.items.heap.uses);
-            self.all_mut().for_each(|region| region.each_database(begin));
+            self.all_mut().for_each(|region| match region.items.recency.unreported {
+                Some(_) => region.each_active_database(begin),
+                None => region.each_database(begin),
+            });
         }
         self.all_mut().for_each(|region| region.unreported_reads(&mut take));
     }
@@ -211,7 +215,7 @@ impl Keyspace {
     /// Leader: decides which reports are held back, and releases those that are due. Items last used before
     /// `cold_before` are next to be evicted; that tick is 0 while memory is far from full.
     pub fn pace_read_reports(&mut self, now: Tick, cold_before: Tick) {
-        let sharers = self.all().flat_map(Region::all_items).count();
+        let sharers = self.all().flat_map(Region::active_items).count();
         let pace = |region: &mut Region| {
             // The horizon says nothing about a database with its own quota, and other policies count each report.
             let may_hold =
@@ -220,7 +224,7 @@ impl Keyspace {
                 reads.pace(now, if may_hold { cold_before } else { now }, sharers);
             }
         };
-        self.all_mut().for_each(|region| region.each_database(pace));
+        self.all_mut().for_each(|region| region.each_active_database(pace));
     }
 
     /// Sets whether lookups that renew recency enter the access log.
@@ -324,6 +328,16 @@ impl Keyspace {
                 _ => 0,
             })
             .sum()
+    }
+
+    /// The memory that eviction could free. Values outside of chunks are all visited, and the others are estimated from
+    /// `draws` of them.
+    pub fn evictable_bytes(&self, draws: usize) -> usize {
+        let (policies, total) = (self.policies(), self.memory_bytes().max(1));
+        let kept = |(database, items): (DatabaseNo, &Items)| {
+            kept_bytes(items, policies.of(database), (draws * items.bytes()).div_ceil(total))
+        };
+        total.saturating_sub(self.all().flat_map(Region::all_items).map(kept).sum())
     }
 
     /// An estimate of the memory that [`EvictionPolicy::CacheLru`] would spare if it were the common policy.
@@ -470,7 +484,7 @@ impl Region {
 
     /// Continues the rounds of [`Keyspace::unreported_reads`].
     fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
-        self.each_database(|region| {
+        self.each_active_database(|region| {
             while let Some(group) = region.items.recency.round().rchunks(GROUP).next() {
                 PrefetchStep::up_to_items(|step, queue| {
                     group.iter().for_each(|hash| region.items.prefetch(step, *hash, queue))

@@ -10,6 +10,9 @@
 //! touches only the frames that it needs. In a small class, a remainder of less than a frame is stored in an allocation
 //! of its own, the *tail*, which grows in steps of [`TAIL_STEP`]: a partition has a hundred classes, a node a dozen
 //! partitions, and half a frame for each would be more than the items of a small cache.
+//!
+//! Classes are numbered in the order of their first use, so a small database has few. A size whose class has run out of
+//! references continues in a further class.
 
 use super::frames::{FRAME_BYTES, Frame, Frames};
 use crate::memory::prefetch::prefetch_line;
@@ -42,11 +45,16 @@ const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
 const FINE: usize = (256 - CHUNK_BYTES_MIN) / 4 + 1;
 const MEDIUM: usize = FINE + 256 / 8;
 const COARSE: usize = MEDIUM + 512 / 16;
-const CLASSES: usize = COARSE + 8 * (CHUNK_BYTES_MAX / 1024).ilog2() as usize;
-/// Otherwise a chunk could have the reference [`NIL`].
-const _: () = assert!(CLASSES < 255);
+const SIZES: usize = COARSE + 8 * (CHUNK_BYTES_MAX / 1024).ilog2() as usize;
+/// In place of the number of a class. No class has it, or a chunk could have the reference [`NIL`].
+const NO_CLASS: u8 = u8::MAX;
+/// The most classes that continue a full one. That leaves a number for each size.
+const SPARE_CLASSES_MAX: usize = NO_CLASS as usize - SIZES;
+/// A class is full with 2 to the power of this many references. Tests reach that sooner.
+const FULL_BITS: u32 = if cfg!(test) { 14 } else { INDEX_BITS };
 
-fn class_of(bytes: usize) -> usize {
+/// The number of the smallest size that holds `bytes`.
+fn size_for(bytes: usize) -> usize {
     debug_assert!(bytes <= CHUNK_BYTES_MAX);
     match bytes {
         0..=256 => bytes.max(CHUNK_BYTES_MIN).div_ceil(4) - CHUNK_BYTES_MIN / 4,
@@ -59,13 +67,13 @@ fn class_of(bytes: usize) -> usize {
     }
 }
 
-fn chunk_bytes(class: usize) -> usize {
-    match class {
-        0..FINE => CHUNK_BYTES_MIN + class * 4,
-        FINE..MEDIUM => 256 + (class - FINE + 1) * 8,
-        MEDIUM..COARSE => 512 + (class - MEDIUM + 1) * 16,
+fn chunk_bytes(size: usize) -> usize {
+    match size {
+        0..FINE => CHUNK_BYTES_MIN + size * 4,
+        FINE..MEDIUM => 256 + (size - FINE + 1) * 8,
+        MEDIUM..COARSE => 512 + (size - MEDIUM + 1) * 16,
         _ => {
-            let (doubling, eighth) = (10 + (class - COARSE) / 8, (class - COARSE) % 8);
+            let (doubling, eighth) = (10 + (size - COARSE) / 8, (size - COARSE) % 8);
             (1 << doubling) + ((eighth + 1) << (doubling - 3))
         }
     }
@@ -105,8 +113,7 @@ struct Class {
 }
 
 impl Class {
-    fn new(class: usize) -> Self {
-        let chunk_bytes = chunk_bytes(class);
+    fn new(chunk_bytes: usize) -> Self {
         let per_page = (page_bytes(chunk_bytes) / chunk_bytes) as u32;
         let page_shift = per_page.next_power_of_two().trailing_zeros();
         Self {
@@ -130,7 +137,7 @@ impl Class {
     }
 
     fn is_full(&self) -> bool {
-        self.count >= self.per_page << (INDEX_BITS - self.page_shift)
+        self.count >= self.per_page << (FULL_BITS - self.page_shift)
     }
 
     fn locate(&self, index: u32) -> (usize, usize) {
@@ -278,20 +285,21 @@ fn resize(tail: &mut Box<[u8]>, bytes: usize) {
 }
 
 pub(crate) struct Arena {
-    classes: Box<[Class]>,
+    classes: Vec<Class>,
     frames: Frames,
-    /// Bytes of all classes, excluding idle frames.
-    bytes: usize,
+    /// Bytes of the pages of all classes, excluding idle frames.
+    page_bytes: usize,
+    /// For each size, the class that has got its last chunk.
+    latest: Box<[u8; SIZES]>,
 }
 
 impl Arena {
     pub(super) fn new() -> Self {
-        let classes = (0..CLASSES).map(Class::new).collect();
-        Self { classes, frames: Frames::default(), bytes: CLASSES * size_of::<Class>() }
+        Self { classes: Vec::new(), frames: Frames::default(), page_bytes: 0, latest: Box::new([NO_CLASS; SIZES]) }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.frames.idle_bytes()
+        self.page_bytes + SIZES + self.classes.len() * size_of::<Class>() + self.frames.idle_bytes()
     }
 
     /// The frame allocator, which also stores overflow strings.
@@ -304,9 +312,9 @@ impl Arena {
         &mut self.frames
     }
 
-    /// The size of the chunk that [`Arena::allocate`] would return for `bytes` (while the class is not full).
+    /// The size of the chunk that [`Arena::allocate`] would return for `bytes`.
     pub(super) fn rounded(bytes: usize) -> usize {
-        chunk_bytes(class_of(bytes))
+        chunk_bytes(size_for(bytes))
     }
 
     #[inline(always)]
@@ -331,20 +339,43 @@ impl Arena {
         class.slice_mut(&mut self.frames, page, start, chunk_bytes)
     }
 
-    /// Allocates a chunk of at least `bytes`, with unspecified content. It is of the class for that size, or of a
-    /// larger one if that class already has as many chunks as references can distinguish.
+    /// Finds or adds a class with room for a chunk of a size, or else of a larger one.
+    #[cold]
+    fn open_class(&mut self, wanted: usize) -> usize {
+        let spares = self.classes.len() - self.latest.iter().filter(|number| **number != NO_CLASS).count();
+        for size in wanted..SIZES {
+            let bytes = chunk_bytes(size);
+            let number = self.classes.iter().position(|class| class.chunk_bytes == bytes && !class.is_full());
+            let number = number.unwrap_or(self.classes.len());
+            if number == self.classes.len() {
+                if self.latest[size] != NO_CLASS && spares == SPARE_CLASSES_MAX {
+                    continue;
+                }
+                self.classes.reserve_exact(1);
+                self.classes.push(Class::new(bytes));
+            }
+            self.latest[size] = number as u8;
+            return number;
+        }
+        panic!("out of chunk references")
+    }
+
+    /// Allocates a chunk of at least `bytes`, with unspecified content.
     ///
     /// # Panics
-    /// If every class that fits is full, which takes at least 8 million items in each of them.
+    /// If every class that fits is full, which takes at least 800 million items.
     pub(super) fn allocate(&mut self, bytes: usize) -> Ref {
-        let first = class_of(bytes);
-        let number = (first..CLASSES).find(|&class| !self.classes[class].is_full()).expect("out of chunk references");
+        let size = size_for(bytes);
+        let number = match usize::from(self.latest[size]) {
+            number if self.classes.get(number).is_some_and(|class| !class.is_full()) => number,
+            _ => self.open_class(size),
+        };
         let class = &mut self.classes[number];
         let index = class.index(class.count);
         if class.count == class.room {
             let before = class.bytes();
             class.grow(&mut self.frames);
-            self.bytes += class.bytes() - before;
+            self.page_bytes += class.bytes() - before;
         }
         class.count += 1;
         (number as u32) << INDEX_BITS | index
@@ -367,7 +398,7 @@ impl Arena {
         if class.count < class.low {
             let before = class.bytes();
             class.shrink(&mut self.frames);
-            self.bytes -= before - class.bytes();
+            self.page_bytes -= before - class.bytes();
         }
         (hole != last).then_some(number << INDEX_BITS | last)
     }
@@ -386,7 +417,7 @@ impl Arena {
 
     /// The memory of all pages.
     pub(super) fn page_bytes(&self) -> usize {
-        self.bytes - CLASSES * size_of::<Class>()
+        self.page_bytes
     }
 
     /// The bytes of the chunks in use, for each class.
@@ -452,7 +483,7 @@ impl Arena {
 
     /// The chunk at `at`, if it is in use.
     pub(super) fn live(&self, at: Ref) -> Option<&[u8]> {
-        let class = &self.classes[(at >> INDEX_BITS) as usize];
+        let class = self.classes.get((at >> INDEX_BITS) as usize)?;
         let index = at & INDEX_MASK;
         let (page, chunk) = (index >> class.page_shift, index & ((1 << class.page_shift) - 1));
         (page * class.per_page + chunk < class.count).then(|| self.chunk(at))
@@ -493,7 +524,8 @@ impl Arena {
             taken += class.pages.len() * class.page_frames() as usize;
         }
         assert_eq!(self.frames.recount(), (touched, taken));
-        let bytes = self.classes.iter().map(Class::bytes).sum::<usize>() + self.classes.len() * size_of::<Class>();
+        let bytes =
+            self.classes.iter().map(Class::bytes).sum::<usize>() + SIZES + self.classes.len() * size_of::<Class>();
         (bytes + self.frames.idle_bytes(), self.classes.iter().map(|class| class.count as usize).sum())
     }
 }
@@ -505,11 +537,11 @@ mod tests {
     #[test]
     fn every_size_has_the_smallest_class_that_fits() {
         for bytes in 0..=CHUNK_BYTES_MAX {
-            let class = class_of(bytes);
+            let class = size_for(bytes);
             assert!(chunk_bytes(class) >= bytes);
             assert!(class == 0 || chunk_bytes(class - 1) < bytes);
         }
-        assert_eq!(class_of(CHUNK_BYTES_MAX), CLASSES - 1);
+        assert_eq!(size_for(CHUNK_BYTES_MAX), SIZES - 1);
     }
 
     /// For each class in turn: allocates several pages, then frees them all; the counts of touched frames must be right
@@ -518,28 +550,47 @@ mod tests {
     fn pages_of_every_class_come_and_go() {
         let mut arena = Arena::new();
         let empty = arena.bytes();
-        for class in 0..CLASSES {
-            let chunks: Vec<Ref> =
-                (0..3 * arena.classes[class].per_page + 2).map(|_| arena.allocate(chunk_bytes(class))).collect();
+        for class in 0..SIZES {
+            let chunks: Vec<Ref> = (0..3 * Class::new(chunk_bytes(class)).per_page + 2)
+                .map(|_| arena.allocate(chunk_bytes(class)))
+                .collect();
             assert_eq!(arena.recount(0), (arena.bytes(), chunks.len()), "class {class}");
             for (number, at) in chunks.into_iter().enumerate().rev() {
                 assert_eq!(arena.free(at), None);
                 assert_eq!(arena.recount(0), (arena.bytes(), number), "class {class}");
             }
         }
-        assert!(arena.bytes() - empty < 64 * 1024);
+        assert!(arena.bytes() - empty < 64 * 1024 + SIZES * size_of::<Class>());
     }
 
     #[test]
     fn pages_at_the_end_of_an_area_come_and_go() {
-        for (before, class) in (505..=512).flat_map(|before| (0..CLASSES).map(move |class| (before, class))) {
+        for (before, class) in (505..=512).flat_map(|before| (0..SIZES).map(move |class| (before, class))) {
             let mut arena = Arena::new();
             arena.frames.take(before);
             let chunks: Vec<Ref> =
-                (0..=arena.classes[class].per_page).map(|_| arena.allocate(chunk_bytes(class))).collect();
+                (0..=Class::new(chunk_bytes(class)).per_page).map(|_| arena.allocate(chunk_bytes(class))).collect();
             chunks.into_iter().rev().for_each(|at| assert_eq!(arena.free(at), None));
             assert_eq!(arena.frames.recount(), (0, before as usize), "class {class} after {before} frames");
         }
+    }
+
+    #[test]
+    fn a_full_class_continues_in_spare_ones_and_then_in_larger_ones() {
+        let mut arena = Arena::new();
+        let count = (1 + SPARE_CLASSES_MAX) << FULL_BITS;
+        let chunks = Vec::from_iter((0..count).map(|_| arena.allocate(CHUNK_BYTES_MIN)));
+        assert!(chunks.is_sorted_by(|one, next| one < next));
+        assert!(chunks.iter().all(|at| arena.chunk(*at).len() == CHUNK_BYTES_MIN));
+        let larger = arena.allocate(CHUNK_BYTES_MIN);
+        assert_eq!(arena.chunk(larger).len(), chunk_bytes(1));
+        let moved = arena.free(chunks[0]);
+        assert_eq!(Some(arena.allocate(CHUNK_BYTES_MIN)), moved);
+        for bytes in (1..SIZES).map(chunk_bytes) {
+            let at = arena.allocate(bytes);
+            assert!(at != NIL && arena.chunk(at).len() == bytes);
+        }
+        assert_eq!(arena.recount(0), (arena.bytes(), count + SIZES));
     }
 
     #[test]

@@ -296,6 +296,11 @@ impl Table {
         }
     }
 
+    /// Moves a segment, if there is one of that number, to a [new block](crate::compaction).
+    pub(crate) fn relocate(&mut self, number: usize) {
+        self.segments.get_mut(number).into_iter().for_each(|segment| segment.buckets = segment.buckets.clone());
+    }
+
     /// Rebuilds a segment with the number of buckets that suits its items.
     fn rebuild(&mut self, number: usize, hashes: &impl Hashes) {
         let old = &self.segments[number];

@@ -49,8 +49,8 @@ fn memory_comes_back() {
     assert!(keyspace.memory_bytes() > 10_000_000);
     (0..30_000u32).for_each(|n| assert!(keyspace.remove(format!("{n}").as_bytes())));
     keyspace.check_invariants();
-    // One frame is kept idle.
-    assert!(keyspace.memory_bytes() < empty + 4096 + 4000, "{} bytes are left of {empty}", keyspace.memory_bytes());
+    // One frame is kept idle, and so are the records of the 130 size classes that were used.
+    assert!(keyspace.memory_bytes() < empty + 4096 + 16_000, "{} bytes are left of {empty}", keyspace.memory_bytes());
     fill(&mut keyspace);
     drop(keyspace.clear());
     assert_eq!(keyspace.memory_bytes(), empty);

@@ -28,6 +28,11 @@ impl NamedElement for Field {
         self.name.prefetch_memory();
         self.value.prefetch_memory();
     }
+
+    fn relocate(&mut self) {
+        self.name.relocate();
+        self.value.relocate();
+    }
 }
 
 impl Field {
@@ -81,6 +86,10 @@ impl LargeHash {
 
     pub(in crate::collections) fn bytes(&self) -> usize {
         self.fields.bytes() + self.deadlines.as_ref().map_or(0, |deadlines| deadlines.bytes())
+    }
+
+    pub(in crate::collections) fn relocate(&mut self, part: usize) -> Option<usize> {
+        self.fields.relocate(part)
     }
 
     /// Whether some field has a deadline.

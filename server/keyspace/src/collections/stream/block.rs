@@ -75,6 +75,10 @@ fn push_number(bytes: &mut Vec<u8>, number: i64) {
 }
 
 impl Block {
+    pub(super) fn relocate(&mut self) -> usize {
+        crate::compaction::relocate(&mut self.bytes)
+    }
+
     /// A block without entries yet, with the fields of `pairs`.
     pub(super) fn new(id: StreamId, pairs: &[(&[u8], &[u8])]) -> Self {
         let mut bytes = Vec::new();

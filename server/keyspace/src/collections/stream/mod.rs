@@ -66,6 +66,10 @@ impl LargeStream {
         StreamRef(self)
     }
 
+    pub(super) fn relocate(&mut self, part: usize) -> Option<usize> {
+        self.blocks.relocate(part, Block::relocate)
+    }
+
     /// The number of entries.
     pub(crate) fn len(&self) -> usize {
         self.length

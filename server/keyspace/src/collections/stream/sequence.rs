@@ -72,6 +72,13 @@ impl<T: Keyed> Sequence<T> {
         self.length.div_ceil(RUN_MAX)
     }
 
+    /// Moves a run to a [new block](crate::compaction), and its values by `each`. Returns the bytes; `None` if there is
+    /// no such run.
+    pub(super) fn relocate(&mut self, run: usize, each: impl FnMut(&mut T) -> usize) -> Option<usize> {
+        let values = self.runs.get_mut(run)?;
+        Some(crate::compaction::relocate(values) + values.iter_mut().map(each).sum::<usize>())
+    }
+
     /// The position of the first value whose id is not below `id`.
     pub(super) fn from(&self, id: StreamId) -> Option<SequencePosition> {
         let run = self.runs.partition_point(|run| run.last().is_some_and(|last| last.id() < id));

@@ -108,6 +108,10 @@ impl DeferredReads {
         span.reported = span.reported.min(young_since);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.spans().next().is_none()
+    }
+
     fn spans(&self) -> impl Iterator<Item = Span> {
         self.waiting.into_iter().chain(self.sweep.as_ref().map(|sweep| sweep.reads))
     }
@@ -133,7 +137,7 @@ pub struct Sweeper<'a>(pub(super) &'a mut Keyspace);
 impl Sweeper<'_> {
     /// Whether there may be reads that only a sweep will report.
     pub fn has_deferred_reads(&self) -> bool {
-        self.deferred_reads().any(|reads| reads.spans().next().is_some())
+        self.deferred_reads().any(|reads| !reads.is_empty())
     }
 
     /// Follower: takes the answer to a report, or `None` if it may be lost. Decides which reads are deferred from now
@@ -191,7 +195,7 @@ impl Sweeper<'_> {
     pub fn sweep(&mut self, accesses: &mut Vec<Access>) {
         let mut items_left = SLICE_ITEMS;
         for (place, region) in (0..).zip(self.0.all_mut()) {
-            region.each_database(|region| sweep_database(region, place, &mut items_left, accesses));
+            region.each_active_database(|region| sweep_database(region, place, &mut items_left, accesses));
         }
     }
 
@@ -200,13 +204,14 @@ impl Sweeper<'_> {
     }
 
     fn deferred_reads(&self) -> impl Iterator<Item = &DeferredReads> {
-        self.0.all().flat_map(Region::all_items).filter_map(|(_, items)| items.recency.deferred_reads.as_deref())
+        self.0.all().flat_map(Region::active_items).filter_map(|(_, items)| items.recency.deferred_reads.as_deref())
     }
 
     fn each_deferred_reads(&mut self, mut visit: impl FnMut(&mut DeferredReads)) {
         for region in self.0.all_mut() {
-            region
-                .each_database(|region| region.items.recency.deferred_reads.iter_mut().for_each(|reads| visit(reads)));
+            region.each_active_database(|region| {
+                region.items.recency.deferred_reads.iter_mut().for_each(|reads| visit(reads))
+            });
         }
     }
 }
