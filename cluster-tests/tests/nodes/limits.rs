@@ -12,7 +12,7 @@ fn peak_bytes(node: &Node) -> Option<usize> {
     status_bytes(node, "VmHWM:")
 }
 
-fn status_bytes(node: &Node, field: &str) -> Option<usize> {
+pub(crate) fn status_bytes(node: &Node, field: &str) -> Option<usize> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid()?)).ok()?;
     let kib: usize = status.split_once(field)?.1.split_whitespace().next()?.parse().ok()?;
     Some(kib * 1024)

@@ -36,6 +36,7 @@ mod hosts;
 mod http;
 mod importing;
 mod keys;
+mod large_values;
 mod limits;
 mod links;
 mod load;

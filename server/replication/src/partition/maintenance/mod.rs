@@ -16,6 +16,7 @@ mod sweep;
 mod tests;
 
 use super::lock_check::LockRecord;
+use super::memory::capacity::could_keep;
 use super::memory::quota::DatabaseQuota;
 use super::{ANY_TERM, MemoryBudget, PartitionTable, Quota, SubBatch, SubBatchOutcome};
 use crate::persistence_hooks::solo_log::each_database;
@@ -241,7 +242,11 @@ impl Maintenance {
 
     /// [`Maintenance::admit`] for a write of `bytes` to a solo partition.
     pub fn admit_long(&self, bytes: usize) -> Admission {
-        let _demand = self.budget.demand(bytes, (self.env.boot_ns)());
+        let now_ns = (self.env.boot_ns)();
+        if !could_keep(&self.budget, &[], bytes, now_ns) {
+            return Admission::Refused;
+        }
+        let _demand = self.budget.demand(bytes, now_ns);
         self.admit_bytes(bytes)
     }
 

@@ -14,6 +14,7 @@ use super::account::{Account, Room, WorkingKind, WorkingMemory, reserve_of};
 use super::ceiling::{Ceiling, next_step};
 use super::demand::{Demand, Demands};
 use super::fragmentation::Fragmentation;
+use super::log_limits::LOG_BYTES_MIN;
 use super::peers::Peers;
 use super::quota::DatabaseQuotas;
 use super::wait::VictimSearch;
@@ -263,7 +264,8 @@ impl MemoryBudget {
             let (usual, retained) = partition.footprint.log_parts();
             account.data += partition.footprint.data_bytes();
             account.fixed += usual;
-            account.optional += retained + partition.footprint.pre_image_bytes();
+            account.optional +=
+                retained + partition.footprint.pre_image_bytes() + partition.footprint.migrating_bytes();
             account.is_alone &= partition.is_alone();
         }
         account
@@ -408,13 +410,10 @@ impl MemoryBudget {
     }
 
     /// The memory that an entry of `bytes` in `commands` may cost each replica: as items and, until compaction, in the
-    /// log. In the log, a very large entry counts as at most a quarter of the limit, since it is alone there and is
-    /// compacted at once.
+    /// log. What a log holds beyond its threshold is working memory, for which nothing is evicted.
     pub(crate) fn cost(&self, bytes: usize, commands: u32) -> usize {
-        let logged = match self.limit_bytes() {
-            0 => bytes,
-            limit => bytes.min(limit / 4),
-        };
+        let logged = if bytes > LOG_BYTES_MIN { bytes.min(self.log_bytes_max(usize::MAX)) } else { bytes };
+        let logged = if self.limit_bytes() == 0 { logged } else { logged.min(self.limit_bytes() / 4) };
         bytes + logged + OVERHEAD_BYTES * (1 + commands as usize)
     }
 

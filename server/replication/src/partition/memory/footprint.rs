@@ -24,6 +24,8 @@ pub(crate) struct Footprint {
     /// That and `log_bytes_max`, as counted in [`PartitionTable::bytes_bound`](crate::partition::PartitionTable).
     bound: Mutex<Option<Charge>>,
     pre_image_bytes: AtomicUsize,
+    /// The items that a step of a migration has prepared to import. Their source still counts them as data.
+    migrating_bytes: AtomicUsize,
     /// The last entry that the data contains.
     index: AtomicU64,
     /// The map epoch of the data, and the last entry before it changed. A merge or split precedes its entry.
@@ -81,7 +83,10 @@ impl Footprint {
         let keyspace = &mut state.keyspace;
         let pre_image_bytes = if keyspace.has_open_snapshot() { keyspace.snapshot_reader_bytes() } else { 0 };
         self.pre_image_bytes.store(pre_image_bytes, Relaxed);
-        self.set_data_bytes(keyspace.measure() - pre_image_bytes);
+        let step = keyspace.transactions().range_holder().and_then(|id| keyspace.transactions().lock_of(id));
+        let migrating_bytes = step.map_or(0, |lock| lock.program.len());
+        self.migrating_bytes.store(migrating_bytes, Relaxed);
+        self.set_data_bytes(keyspace.measure() - pre_image_bytes - migrating_bytes);
     }
 
     #[inline]
@@ -139,6 +144,11 @@ impl Footprint {
     #[inline]
     pub fn pre_image_bytes(&self) -> usize {
         self.pre_image_bytes.load(Relaxed)
+    }
+
+    #[inline]
+    pub fn migrating_bytes(&self) -> usize {
+        self.migrating_bytes.load(Relaxed)
     }
 
     /// The bytes of the log up to its compaction threshold, and those beyond.

@@ -10,12 +10,14 @@ const LOG_BYTES_MAX: usize = 5 * 1024 * 1024;
 /// The compaction threshold for the smallest partitions, if memory has no limit.
 const LOG_BYTES_SMALL: usize = 512 * 1024;
 /// The compaction threshold under the lowest memory limit.
-const LOG_BYTES_MIN: usize = 36 * 1024;
+pub(super) const LOG_BYTES_MIN: usize = 36 * 1024;
 /// A log may take 1/8 of the size of its partition: a long log can save a replica that lags from needing a snapshot of
 /// the whole partition.
 const LOG_PARTITION_DIVISOR: usize = 8;
 /// All logs together may take 1/16 of the limit before they are compacted.
 const LOG_LIMIT_DIVISOR: usize = 16;
+/// Nor may they take more than 1/256 of the limit beyond what a single log would. So a split costs hardly any keys.
+const LOG_GROWTH_DIVISOR: usize = 256;
 /// Bounds of the bytes that fill a log entry. On a fast network, one log carries hundreds of megabytes a second in
 /// entries of the upper size, and a third of that in entries of 64 KiB.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
@@ -33,7 +35,11 @@ impl MemoryBudget {
         let worthwhile = (partition_bytes / LOG_PARTITION_DIVISOR).clamp(LOG_BYTES_SMALL, LOG_BYTES_MAX);
         match self.limit_bytes() {
             0 => worthwhile,
-            limit => (limit / LOG_LIMIT_DIVISOR / self.partitions.len().max(1)).clamp(LOG_BYTES_MIN, worthwhile),
+            limit => {
+                let all = (limit / LOG_LIMIT_DIVISOR).min(LOG_BYTES_MAX + limit / LOG_GROWTH_DIVISOR);
+                let replicas = self.partitions.iter().filter(|partition| !partition.is_absent()).count();
+                (all / replicas.max(1)).clamp(LOG_BYTES_MIN, worthwhile)
+            }
         }
     }
 
@@ -121,6 +127,8 @@ mod tests {
         budget.set_limit_bytes(64 << 20);
         assert_eq!(budget.log_bytes_max(0), LOG_BYTES_SMALL);
         assert_eq!(budget.log_bytes_max(16 << 20), 1 << 20);
+        budget.set_limit_bytes(768 << 20);
+        assert_eq!(budget.log_bytes_max(1 << 30), 2 << 20, "four logs take 3 MiB more than one");
         budget.set_limit_bytes(1);
         assert_eq!(budget.log_bytes_max(1 << 30), LOG_BYTES_MIN);
     }

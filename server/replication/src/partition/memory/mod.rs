@@ -3,6 +3,7 @@
 pub(crate) mod account;
 pub mod address_space;
 pub(crate) mod budget;
+pub(super) mod capacity;
 pub(crate) mod ceiling;
 pub(crate) mod container;
 pub(crate) mod demand;

@@ -131,7 +131,7 @@ impl Peer {
     }
 
     /// The size of its data once it has caught up.
-    fn data_bytes(&self, partitions: &PartitionTable, now_ns: u64) -> isize {
+    pub(super) fn data_bytes(&self, partitions: &PartitionTable, now_ns: u64) -> isize {
         let is_compressing = self.is_compressing(now_ns);
         let counted = |size: &PeerSize| if is_compressing { *size } else { size.compressed() };
         let sizes = || self.sizes.iter().map(|size| (counted(size), footprint_of(partitions, size.partition)));

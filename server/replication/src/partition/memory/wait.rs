@@ -3,9 +3,11 @@
 
 use super::account::Room;
 use super::budget::MemoryBudget;
+use super::capacity::could_keep;
 use super::demand::Demand;
 use super::peers::Peer;
 use crate::partition::Partition;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -56,11 +58,17 @@ pub(crate) enum Verdict {
 }
 
 impl MemoryBudget {
+    /// The other nodes with a limit that hold items of a partition that is led here.
+    fn holders(&self, partition: &Partition) -> SmallVec<Arc<Peer>, 4> {
+        let mut followers = self.limited_followers([partition]);
+        followers.retain(|peer| peer.holds(partition.id()));
+        followers
+    }
+
     /// The room of the fullest node with a replica of a partition that is led here, less the entries in flight, and
     /// that node unless it is this one. `None` if none has a limit.
     pub(crate) fn least_room(&self, partition: &Partition, now_ns: u64) -> Option<(Room, Option<Arc<Peer>>)> {
-        let followers = self.limited_followers([partition]).into_iter().filter(|peer| peer.holds(partition.id()));
-        let rooms = followers.filter_map(|peer| {
+        let rooms = self.holders(partition).into_iter().filter_map(|peer| {
             let room = peer.room(self, now_ns);
             (!peer.is_left_to_others(room, now_ns)).then_some((room, Some(peer)))
         });
@@ -80,8 +88,10 @@ impl MemoryBudget {
         now_ns: u64,
     ) -> Verdict {
         let cost = self.cost(bytes, commands);
+        let is_new_and_long = cost > LONG_COST_BYTES && memory_wait.as_ref().is_none_or(|wait| wait.cost != cost);
         let verdict = match self.least_room(partition, now_ns).filter(|(room, _)| !room.fits(cost)) {
             _ if !self.fits_containers(partition, cost, now_ns) => Verdict::Refused,
+            _ if is_new_and_long && !could_keep(self, &self.holders(partition), cost, now_ns) => Verdict::Refused,
             None => Verdict::Goes(cost),
             Some(_) if self.is_beyond_limit(bytes) => Verdict::Refused,
             Some((room, peer)) => {
