@@ -71,7 +71,8 @@ impl Pod {
         wait_until("it waits for one node", LIMIT, || {
             let reason = self.node.http("/readyz")?.1;
             let is_it = reason.contains(&format!("secret and CA as {}", other.node.peer_address()));
-            if is_it && !reason.contains(';') { Ok(()) } else { Err(std::io::Error::other(reason)) }
+            let is_alone = reason.matches("127.0.0.1:").count() == 1;
+            if is_it && is_alone { Ok(()) } else { Err(std::io::Error::other(reason)) }
         });
     }
 }
