@@ -211,3 +211,17 @@ fn a_value_that_a_process_cannot_allocate_is_refused() {
         assert!((0..nodes).all(|node| cluster[node].try_wait().is_none()));
     }
 }
+
+#[test]
+fn a_pipelined_write_that_panics_is_not_acknowledged() {
+    let cluster = start(&["set:before"; 3], &["--keys", "spread"]);
+    let client = &mut cluster[0].connect().unwrap();
+    let keys: Vec<_> = (0..32).map(|number| format!("key{number}")).collect();
+    keys.iter().for_each(|key| assert_eq!(say(client, &format!("APPEND {key} old")), "3"));
+    // These commit together, and most of them are applied only after their replies.
+    keys.iter().for_each(|key| client.queue(&[b"SET", key.as_bytes(), b"new"]));
+    client.flush().unwrap();
+    keys.iter().for_each(|_| assert_failed(&text(client.read().unwrap()), "set"));
+    keys.iter().for_each(|key| assert_eq!(say(client, &format!("GET {key}")), "old"));
+    assert_replicas_become_equal(&cluster);
+}

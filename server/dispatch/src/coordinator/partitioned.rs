@@ -19,7 +19,6 @@ use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_commands::string::mget::MGET;
-use larder_commands::string::set::SET;
 use larder_engine::exec::effects::is_message;
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
@@ -77,12 +76,6 @@ pub(crate) struct Partitioned {
     pub(super) has_pushes: bool,
 }
 
-/// Whether a command needs no dry run, since its reply is always OK.
-fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
-    matches!(spec.handler, Handler::WriteFanout(_, Fanout::StoredPairs)) && !args.len().is_multiple_of(2)
-        || spec.id == SET.id && args.len() == 3
-}
-
 impl Part {
     fn push(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> usize {
         let options = CommandOptions { scope: Scope::OwnOnly, ..options };
@@ -131,26 +124,19 @@ impl Part {
         encoded_batch::mark_continued(&mut self.commands[start..]);
     }
 
+    /// Even a plain SET has a dry run: one whose handler panics must not be acknowledged.
     fn program(&self, rng: &mut SplitMix) -> BytesMut {
         let (mut program, mut reader) = (BytesMut::new(), BatchReader::new(&self.commands));
         while let Ok(Some(BatchCommand { spec, options, args, .. })) = reader.next_command() {
-            Step { spec, options, seed: rng.next_u64(), now: None, wants_reply: !always_succeeds(spec, args) }
-                .encode(&mut program, args);
+            Step { spec, options, seed: rng.next_u64(), now: None, wants_reply: true }.encode(&mut program, args);
         }
         program
     }
 
     /// The replies to its commands, from the reply to its PREPARE.
     fn prepared_replies(&self, prepared: &Bytes) -> Option<Vec<Bytes>> {
-        let (mut given, mut reader) = (scan::elements(prepared).ok()?, BatchReader::new(&self.commands));
-        let mut replies = Vec::with_capacity(self.count);
-        while let Some(command) = reader.next_command().ok()? {
-            replies.push(match always_succeeds(command.spec, command.args) {
-                true => Bytes::from_static(b"+OK\r\n"),
-                false => prepared.slice_ref(string_of(given.next()?.ok()?)?),
-            });
-        }
-        Some(replies)
+        let given = scan::elements(prepared).ok()?.map(|reply| Some(prepared.slice_ref(string_of(reply.ok()?)?)));
+        given.collect::<Option<Vec<_>>>().filter(|replies| replies.len() == self.count)
     }
 }
 
