@@ -76,6 +76,23 @@ fn saved_keys_outlive_the_replacement_of_all_nodes() {
 }
 
 #[test]
+fn the_checkpoints_after_a_migration_and_a_drain_are_throttled() {
+    let cluster = Cluster::start(4, &["--save", "86400 1"]);
+    cluster.wait_balanced();
+    fill_and_save(&cluster[0], KEYS);
+    let count = |node: usize, field: &str| cluster[node].log().matches(field).count();
+    let unthrottled = || [0, 1, 2].map(|node| count(node, "background=false"));
+    let (before, throttled) = (unthrottled(), count(0, "background=true"));
+    assert_eq!(cluster[0].ask("LARDER AFFINITY ADD g key:1*").text(), "OK");
+    cluster[0].wait_view(View::Log, "a checkpoint", |log| log.matches("background=true").count() > throttled);
+    // A return to single-partition mode would ask for an urgent checkpoint.
+    assert_eq!(cluster[0].say("LARDER KEYS SPREAD"), "OK");
+    let (is_done, error) = drain(&cluster[3], &cluster[0]);
+    assert!(is_done, "{error}");
+    assert_eq!(unthrottled(), before);
+}
+
+#[test]
 fn one_node_stops_during_a_migration_and_the_others_crash() {
     const MANY: usize = 30_000;
     let mut cluster = Cluster::start(5, &["--keys", "spread"]);

@@ -1,5 +1,6 @@
 //! Checkpoints: items survive a shutdown of all nodes.
 
+use crate::backups::fill;
 use crate::counting::{KEYS, check, count_up, start_all};
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, View, wait_until};
 use rustix::process::Signal;
@@ -160,6 +161,30 @@ fn a_periodic_checkpoint_yields_to_a_requested_one() {
     cluster[0].stop(LIMIT);
     start_all(&mut cluster, &[0]);
     assert_eq!(cluster[0].connect().unwrap().words("DBSIZE").unwrap().integer(), 5002);
+}
+
+#[test]
+fn a_periodic_checkpoint_yields_to_a_resync_and_is_repeated() {
+    const YIELDED: &str = "the background checkpoint gives way";
+    let mut cluster = Cluster::start(3, &["--save", "1 1", "--partitions", "1", "--compression", "no"]);
+    fill(&mut cluster[0].connect().unwrap(), 10_000, 10_000);
+    let leader = cluster.foremost_leader();
+    let follower = (leader + 1) % 3;
+    // The request for a snapshot may also fall between two checkpoints.
+    wait_until("a checkpoint gives way", 3 * LIMIT, || {
+        cluster[follower].kill();
+        wait_until("a periodic checkpoint is under way", LIMIT, || {
+            cluster[leader].ask("INCR changes");
+            let is_saving = cluster[leader].connect().unwrap().info("rdb_bgsave_in_progress") == 1;
+            is_saving.then_some(()).ok_or("idle")
+        });
+        cluster[follower].start_again();
+        cluster.wait_ready();
+        (0..3).any(|node| cluster[node].log().contains(YIELDED)).then_some(()).ok_or("none has")
+    });
+    let source = (0..3).find(|node| cluster[*node].log().contains(YIELDED)).unwrap();
+    let is_repeated = |log: &str| log.rsplit(YIELDED).next().unwrap().contains("checkpoint written");
+    cluster[source].wait_view(View::Log, "a later checkpoint", is_repeated);
 }
 
 #[test]

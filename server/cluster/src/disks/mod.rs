@@ -68,6 +68,8 @@ struct State {
     report: CheckpointReport,
     request: Option<CheckpointUrgency>,
     failure: Option<String>,
+    /// Whether the last checkpoint was cancelled in favour of more urgent work.
+    was_superseded: bool,
     /// The file that another node reads, which may have been replaced since, and for how many reports it was unused.
     read: Option<(Arc<CheckpointFile>, u32)>,
 }
@@ -109,7 +111,9 @@ impl Retention {
     }
 
     pub(crate) fn set_saves(&self, saves: bool) {
-        self.state.lock().report.saves = saves;
+        let mut state = self.state.lock();
+        state.report.saves = saves;
+        state.request.take_if(|_| !saves);
     }
 
     pub(crate) fn is_released(&self, file: &CheckpointFile, section: &Section) -> bool {
@@ -117,25 +121,33 @@ impl Retention {
         report.checksum == file.checksum() && report.released.contains(section)
     }
 
-    /// Writes a checkpoint, which fulfils the requests so far.
+    /// Writes a checkpoint, which fulfils the requests so far unless it is cancelled.
     pub(crate) fn while_saving<T>(
         &self,
         save: impl FnOnce() -> Result<T, CheckpointError>,
     ) -> Result<T, CheckpointError> {
         let mut state = self.state.lock();
-        (state.request, state.report.is_saving) = (None, true);
+        let request = state.request.take();
+        state.report.is_saving = true;
         drop(state);
         let result = save();
         self.refresh();
         let mut state = self.state.lock();
         state.report.is_saving = false;
-        if !matches!(result, Err(CheckpointError::Superseded)) {
+        state.was_superseded = matches!(result, Err(CheckpointError::Superseded));
+        if state.was_superseded {
+            state.request = state.request.or(request);
+        } else {
             state.failure = result.as_ref().err().map(ToString::to_string);
         }
         result
     }
 
-    /// The checkpoint that the metadata leader has asked for, if any.
+    pub(crate) fn was_superseded(&self) -> bool {
+        self.state.lock().was_superseded
+    }
+
+    /// The checkpoint that the handover or a migration has asked for, if any.
     pub fn request(&self) -> Option<CheckpointUrgency> {
         self.state.lock().request
     }
@@ -173,7 +185,8 @@ impl Retention {
             }
             Request::Save { is_urgent } => {
                 let urgency = if is_urgent { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle };
-                self.state.lock().request = Some(urgency);
+                let mut state = self.state.lock();
+                state.request = state.report.saves.then_some(urgency);
                 self.requested.notify_one();
             }
             Request::Read { checksum, section } => return self.read(checksum, &section).unwrap_or_default(),
@@ -216,6 +229,11 @@ impl Disks {
             true => Some(self.serve(&body).await),
             false => self.links.call(no, service::CHECKPOINT, body.into(), TIMEOUT).await.ok(),
         }
+    }
+
+    /// Asks these nodes for a background checkpoint.
+    pub(crate) async fn request_checkpoints(&self, nodes: impl Iterator<Item = NodeNo>) {
+        join_all(nodes.map(|no| self.ask(no, &Request::Save { is_urgent: false }))).await;
     }
 
     pub(crate) fn reaches(&self, no: NodeNo) -> bool {

@@ -7,7 +7,7 @@
 use super::Member;
 use crate::disks::{CheckpointReport, Disks, Request};
 use crate::reconciler::disk_survey::follows_moves;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
@@ -224,8 +224,7 @@ impl<RT: AsyncRuntime> Member<RT> {
 
         // One checkpoint after the last replica has arrived.
         let has_all = |no: &NodeNo| state.partitions.iter().all(|it| !it.target.contains(no) || votes(it, *no));
-        let is_urgent = !waiting.is_empty();
-        let mut savers: Vec<NodeNo> = unsaved.keys().copied().filter(|no| is_urgent || has_all(no)).collect();
+        let mut savers: Vec<NodeNo> = unsaved.keys().copied().filter(|no| !waiting.is_empty() || has_all(no)).collect();
         let (mut is_round, now_ns) = (false, (self.env.boot_ns)());
         // While keys migrate, only a coordinated checkpoint has one key map, and another round would be no better.
         let map_version = self.routes.key_map_version();
@@ -247,11 +246,11 @@ impl<RT: AsyncRuntime> Member<RT> {
         savers.retain(|no| {
             is_round || !reports[no].is_saving && requests.may_ask(*no, &unsaved[no], state.epoch, now_ns)
         });
-        let saves = savers.into_iter().map(|no| (no, Request::Save { is_urgent }));
         let releases = releases
             .into_iter()
             .map(|(no, sections)| (no, Request::Release { checksum: reports[&no].checksum, sections }));
-        join_all(saves.chain(releases).map(async |(no, request)| self.disks.ask(no, &request).await)).await;
+        let releases = join_all(releases.map(async |(no, request)| self.disks.ask(no, &request).await));
+        join(self.disks.request_checkpoints(savers.into_iter()), releases).await;
         is_done
     }
 

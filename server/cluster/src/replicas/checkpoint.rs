@@ -378,8 +378,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 state.keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE
                     && (limit == 0 || held_bytes < limit / LIMIT_DIVISOR_GENTLE)
             };
-            if urgency == CheckpointUrgency::Gentle && open().all(is_small) {
-                let is_requested = open().any(|partition| partition.is_reader_requested(ReaderPurpose::Sending));
+            let is_gentle = urgency == CheckpointUrgency::Gentle;
+            let is_requested = open().any(|partition| partition.is_reader_requested(ReaderPurpose::Sending));
+            // Never twice in a row, so that a node that resyncs again and again cannot prevent all checkpoints.
+            if is_gentle && is_requested && !self.retention.was_superseded() {
+                return Err(CheckpointError::Superseded);
+            }
+            if is_gentle && open().all(is_small) {
                 std::thread::sleep((work * if is_requested { 1 } else { RESTS } + waited).min(REST_MAX));
             }
             self.check_not_aborted(urgency)

@@ -403,7 +403,8 @@ fn item_bytes_max(placement: &KeyPlacement) -> usize {
 /// Without a write-ahead log, the keys that have moved are in no checkpoint of their new partitions.
 fn request_checkpoint(placement: &KeyPlacement) {
     if !placement.router.routes.has_wal() && !placement.router.node.settings().get(setting!("save")).is_empty() {
-        (placement.router.env.spawn)(placement.router.node.save(CheckpointRequest::Queue, true).map(drop).boxed());
+        let requested = placement.router.node.save(CheckpointRequest::Background, true);
+        (placement.router.env.spawn)(requested.map(drop).boxed());
     }
 }
 

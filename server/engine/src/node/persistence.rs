@@ -26,6 +26,8 @@ pub enum CheckpointRequest {
     Begin,
     /// Now, or right after the checkpoint in progress.
     Queue,
+    /// Soon, at the pace of a periodic checkpoint.
+    Background,
 }
 
 /// Persistence stats of a node.

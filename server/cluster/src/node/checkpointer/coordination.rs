@@ -194,7 +194,7 @@ impl Checkpointer {
         replies.await.into_iter().try_for_each(|(no, reply)| self.result_of(no, reply))
     }
 
-    fn nodes(&self) -> Vec<NodeNo> {
+    pub(super) fn nodes(&self) -> Vec<NodeNo> {
         self.cluster.peers.connected().into_iter().chain([self.cluster.no()]).collect()
     }
 

@@ -34,8 +34,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for a running checkpoint.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 const IN_PROGRESS: &str = "ERR Background save already in progress";
-/// Pause of automatic checkpoints after a failure.
-const PAUSE_AFTER_FAILURE_SECONDS: u64 = 5;
+/// Pause of automatic checkpoints after a failure, and of background ones after one has given way.
+const PAUSE_SECONDS: u64 = 5;
 /// FLUSHALL empties one partition after the other. The checkpoint waits this long for the rest.
 const FLUSH_DELAY: Duration = Duration::from_millis(20);
 /// How long the reply to FLUSHALL waits for checkpoints. A node that hangs must not block it for longer.
@@ -72,6 +72,8 @@ struct State {
     /// The change counters when the last checkpoint started.
     changes: (u64, u64),
     tried_ms: UnixMs,
+    /// When a background checkpoint last gave way.
+    superseded_ms: UnixMs,
     /// Whether another checkpoint is queued behind the running one.
     again: bool,
     /// The pace of the running checkpoint.
@@ -101,6 +103,7 @@ impl Checkpointer {
             stats,
             changes: (0, saved),
             tried_ms: now,
+            superseded_ms: 0,
             again: false,
             urgency: CheckpointUrgency::Fast,
             flushes_begun,
@@ -239,12 +242,17 @@ impl Checkpointer {
             Ok(WrittenCheckpoint { bytes, is_coordinated }) => {
                 self.end(Some(bytes), before);
                 let (seconds, mib) = (format!("{seconds:.1}"), bytes >> 20);
-                tracing::info!(seconds, mib, coordinated = is_coordinated, "checkpoint written");
+                let background = urgency == CheckpointUrgency::Gentle;
+                tracing::info!(seconds, mib, coordinated = is_coordinated, background, "checkpoint written");
                 Ok(())
             }
             Err(error @ CheckpointError::Superseded) => {
-                self.state.lock().stats.since_ms = None;
-                larder_base::debug!("{error}");
+                let mut state = self.state.lock();
+                state.stats.since_ms = None;
+                state.held_at_cut = None;
+                state.superseded_ms = clock::unix_ms();
+                drop(state);
+                tracing::info!("the background checkpoint gives way to more urgent work, and is repeated later");
                 Err(error.to_string())
             }
             Err(error) => {
@@ -373,7 +381,7 @@ impl Checkpointer {
             let (points, stats, now) = (self.save_points(), self.stats(), clock::unix_ms());
             // If the wall clock has stepped back, no save point waits for it to catch up.
             let seconds = |since_ms: UnixMs| now.abs_diff(since_ms) / 1000;
-            let may_try = !stats.has_failed || seconds(self.state.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
+            let may_try = !stats.has_failed || seconds(self.state.lock().tried_ms) >= PAUSE_SECONDS;
             let is_flushed = !points.is_empty() && self.lacks_flush();
             // While writes are stopped, no further change brings a save point closer.
             let is_due = points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()))
@@ -385,9 +393,10 @@ impl Checkpointer {
                 continue;
             }
             let is_urgent = is_awaited || request == Some(CheckpointUrgency::Fast);
+            let is_resting = !is_urgent && seconds(self.state.lock().superseded_ms) < PAUSE_SECONDS;
             if is_awaited || is_flushed {
                 self.abort_throttled().await;
-            } else if stats.since_ms.is_some() || !self.saves_alone(is_urgent).await {
+            } else if stats.since_ms.is_some() || is_resting || !self.saves_alone(is_urgent).await {
                 continue;
             }
             let _ = self.begin(if is_urgent { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle }, None);
@@ -467,6 +476,11 @@ impl Checkpointer {
 
     /// Serves SAVE or BGSAVE, also on all other nodes if `everywhere`. Returns false if the checkpoint was only queued.
     pub async fn serve(self: Arc<Self>, request: CheckpointRequest, everywhere: bool) -> Result<bool, String> {
+        if request == CheckpointRequest::Background {
+            let nodes = if everywhere { self.nodes() } else { vec![self.cluster.no()] };
+            self.cluster.member.disks.request_checkpoints(nodes.into_iter()).await;
+            return Ok(false);
+        }
         let wait = request == CheckpointRequest::Wait;
         if everywhere && let Some(result) = self.serve_coordinated(request).await {
             return result;
