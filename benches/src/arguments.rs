@@ -88,6 +88,8 @@ pub enum Command {
     Operate(operate::Size),
     /// Prints errors, evictions and memory of a full cache while one server has trouble; fails if a guarantee is broken
     Drill(benches::drill::Options),
+    /// Prints errors, evictions, latency and CPU time of a full cache that grows from three nodes to five, and shrinks
+    Resize(benches::drill::resize::Options),
     /// Prints how long a clean restart of all nodes takes, beside three independent nodes that restart together
     FullRestart {
         /// Keys, with values of 500 bytes

@@ -62,6 +62,7 @@ fn run(command: Command, json: Option<&Path>) -> Result<(), Box<dyn Error>> {
                 kinds => Err(format!("Larder has broken its guarantees in {kinds:?}").into()),
             }
         }
+        Command::Resize(options) => show(&drill::resize::run(options)?, json),
         Command::FullRestart { keys, rounds } => show(&operate::full_restart(keys, 500, rounds)?, json),
         Command::Messages { rounds } => show(&messages::compare(rounds)?, json),
         Command::Near { seconds } => {

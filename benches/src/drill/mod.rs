@@ -1,7 +1,9 @@
 //! The drill: a full cache with a job queue goes through each kind of trouble at one server, under a cache-aside load.
 
 mod cgroup;
+pub mod resize;
 mod servers;
+mod shards;
 mod troubles;
 
 use crate::cpu::resident_bytes;

@@ -4,7 +4,7 @@
 //! They are tasks of one thread. A thread for each would take as much CPU time as a node.
 
 use hdrhistogram::Histogram;
-use larder_client::{Address, Connection, Error, Options};
+use larder_client::{Address, ClusterClient, Connection, Error, Options, Value};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,13 @@ const SAMPLES: usize = 5;
 const RECHECK_PERIOD: Duration = Duration::from_millis(50);
 pub(crate) const QUEUE: &str = "jobs";
 pub(crate) const JOB_BYTES: usize = 1000;
+/// The pause of a worker between two jobs.
+const JOB_PAUSE: Duration = Duration::from_millis(5);
+/// Like those of BullMQ, these scripts do not declare the key of the job. Its name is the id behind that of the list.
+pub(crate) const ADD: &[u8] = b"local id = redis.call('INCR', KEYS[1]) redis.call('HSET', KEYS[2] .. id, 'data', id) \
+                                redis.call('LPUSH', KEYS[2], id) return tostring(id)";
+pub(crate) const TAKE: &[u8] = b"local job = KEYS[2] .. redis.call('RPOP', KEYS[2]) \
+                                 local id = redis.call('HGET', job, 'data') redis.call('DEL', job) return id";
 
 pub(crate) enum Workload {
     /// GETs and some SETs of this value, evenly on keys that must all exist.
@@ -31,10 +38,48 @@ pub(crate) enum Workload {
     /// GETs of Zipf-distributed keys, each with a SET after a miss. Some requests push a job and pop one instead.
     /// Values are cut from `noise`.
     CacheAside { noise: Vec<u8>, value_bytes: usize },
+    /// Scripts that add a job and take one, with a pause between jobs. All keys have one hash tag.
+    Jobs,
+}
+
+/// The nodes that clients connect to.
+pub(crate) enum Nodes {
+    /// Each accepts any command.
+    Standalone(Vec<SocketAddr>),
+    /// Each tells the topology of a Redis Cluster.
+    Seeds(Vec<SocketAddr>),
+}
+
+impl From<Vec<SocketAddr>> for Nodes {
+    fn from(addresses: Vec<SocketAddr>) -> Self {
+        Self::Standalone(addresses)
+    }
+}
+
+enum Line {
+    Standalone(Box<Connection>),
+    Cluster(Box<ClusterClient>),
+}
+
+impl Line {
+    async fn open(node: SocketAddr, is_seed: bool) -> Result<Self, Error> {
+        if is_seed {
+            return Ok(Self::Cluster(ClusterClient::connect(&[node.to_string()], Options::default()).await?.into()));
+        }
+        let address = Address::new(node.ip().to_string(), node.port());
+        Ok(Self::Standalone(Connection::connect(&address, &Options::default()).await?.into()))
+    }
+
+    async fn call(&mut self, command: &[&[u8]]) -> Result<Value, Error> {
+        match self {
+            Self::Standalone(connection) => connection.call(command).await,
+            Self::Cluster(client) => client.call(command).await,
+        }
+    }
 }
 
 /// A client's connection, and the number of the node that it tries next.
-type Link = (Option<(SocketAddr, Connection)>, usize);
+type Link = (Option<(SocketAddr, Line)>, usize);
 
 /// The clients' latencies and errors since the last `take`.
 pub(crate) struct ClientStats {
@@ -90,6 +135,7 @@ pub(crate) struct Clients {
 
 struct Shared {
     nodes: Mutex<Vec<SocketAddr>>,
+    are_seeds: bool,
     is_over: AtomicBool,
     /// Commands that were due before this are not sent any more.
     since: Mutex<Instant>,
@@ -105,11 +151,16 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Clients {
     /// Starts `count` clients, which together send `rate` commands per second on keys `key:0` to `key:N`.
-    pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, keys: u64, workload: Workload) -> io::Result<Self> {
+    pub fn start(nodes: impl Into<Nodes>, count: u32, rate: u32, keys: u64, workload: Workload) -> io::Result<Self> {
+        let (nodes, are_seeds) = match nodes.into() {
+            Nodes::Standalone(nodes) => (nodes, false),
+            Nodes::Seeds(nodes) => (nodes, true),
+        };
         let interval = Duration::from_secs(1) * count / rate.max(1);
         let (nodes, seen) = (Mutex::new(nodes), Mutex::new(ClientStats::new()?));
         let shared = Arc::new(Shared {
             nodes,
+            are_seeds,
             is_over: AtomicBool::new(false),
             since: Mutex::new(Instant::now()),
             seen,
@@ -200,6 +251,12 @@ impl Shared {
                 return if self.ask(command, link).await? { Ok(()) } else { Err(Some("a key is missing".into())) };
             }
             Workload::CacheAside { noise, value_bytes } => (noise, *value_bytes),
+            Workload::Jobs => {
+                tokio::time::sleep(JOB_PAUSE).await;
+                let run = |script| [&b"EVAL"[..], script, b"2", b"bull:{mail}:id", b"bull:{mail}:wait"];
+                self.ask(&run(ADD), link).await?;
+                return if self.ask(&run(TAKE), link).await? { Ok(()) } else { Err(Some("a job is lost".into())) };
+            }
         };
         let value = |bytes: usize| &noise[rand::random_range(0..noise.len() - bytes)..][..bytes];
         if is_write {
@@ -230,8 +287,7 @@ impl Shared {
                     let nodes = locked(&self.nodes);
                     nodes[*turn % nodes.len()]
                 };
-                let address = Address::new(node.ip().to_string(), node.port());
-                *connection = Connection::connect(&address, &Options::default()).await.ok().map(|made| (node, made));
+                *connection = Line::open(node, self.are_seeds).await.ok().map(|made| (node, made));
             }
             let Some((node, client)) = connection else {
                 tokio::time::sleep(PAUSE).await;

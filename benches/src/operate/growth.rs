@@ -1,6 +1,6 @@
 //! A cluster grows node by node and shrinks again, under a cache and a job queue.
 
-use super::clients::{Clients, Workload};
+use super::clients::{ADD, Clients, TAKE, Workload};
 use super::{LIMIT, Report, Row, Size, Watch, drain, fill, items, metric, status, until};
 use crate::machine::Machine;
 use cluster_harness::process::{Client, Cluster, Value};
@@ -10,16 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
-pub(super) const MIGRATED: &str = "larder_migrated_bytes_total";
+pub(crate) const MIGRATED: &str = "larder_migrated_bytes_total";
 const REPLICAS: usize = 3;
 /// A step has ended when nothing has moved for this long.
 const CALM: Duration = Duration::from_secs(5);
 const JOB_PAUSE: Duration = Duration::from_millis(10);
-/// Like those of BullMQ, these scripts do not declare the key of the job.
-const ADD: &[u8] = b"local id = redis.call('INCR', KEYS[1]) redis.call('HSET', 'queue:' .. id, 'data', id) \
-                     redis.call('LPUSH', KEYS[2], id) return id";
-const TAKE: &[u8] = b"local job = 'queue:' .. redis.call('RPOP', KEYS[2]) local id = redis.call('HGET', job, 'data') \
-                      redis.call('DEL', job) return tonumber(id)";
 
 #[derive(Clone, Debug, serde::Serialize)]
 pub(super) struct Balance {

@@ -3,7 +3,7 @@
 
 pub(crate) mod clients;
 mod full_restart;
-mod growth;
+pub(crate) mod growth;
 
 pub use full_restart::{FullRestart, full_restart};
 
