@@ -6,15 +6,13 @@
 //! ```
 //! The chunks in use of a class are always its first `count` ones: freeing a chunk moves the last one into the hole
 //! (the caller fixes references to it), and pages that become empty are released. So there is no fragmentation, and
-//! [`Arena::bytes`] is exact. A page is a run of frames (see `frames`) of 4 to 256 KiB; the last page of a class
-//! touches only the frames that it needs. In a small class, a remainder of less than a frame is stored in an allocation
-//! of its own, the *tail*, which grows in steps of [`TAIL_STEP`]: a partition has a hundred classes, a node a dozen
-//! partitions, and half a frame for each would be more than the items of a small cache.
+//! [`Arena::bytes`] is exact.
 //!
 //! Classes are numbered in the order of their first use, so a small database has few. A size whose class has run out of
 //! references continues in a further class.
 
-use super::frames::{FRAME_BYTES, Frame, Frames};
+use super::frames::{FRAME_BYTES, Frames};
+use super::size_class::{Class, SIZES, chunk_bytes, size_for};
 use crate::memory::prefetch::prefetch_line;
 
 /// A reference to a chunk. Valid until that chunk is moved.
@@ -36,253 +34,12 @@ pub(crate) const NO_MARK: u64 = u64::MAX;
 
 pub(crate) const CHUNK_BYTES_MAX: usize = 16 * 1024;
 
-const CHUNK_BYTES_MIN: usize = 16;
-const INDEX_BITS: u32 = 24;
+pub(super) const INDEX_BITS: u32 = 24;
 const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
-/// Size classes are 4 bytes apart up to 256, 8 up to 512, 16 up to 1024, and then an eighth of the last power of two.
-/// This wastes a few per cent of a chunk, and keeps the number of classes low enough that their partly filled last
-/// pages do not dominate a small keyspace.
-const FINE: usize = (256 - CHUNK_BYTES_MIN) / 4 + 1;
-const MEDIUM: usize = FINE + 256 / 8;
-const COARSE: usize = MEDIUM + 512 / 16;
-const SIZES: usize = COARSE + 8 * (CHUNK_BYTES_MAX / 1024).ilog2() as usize;
 /// In place of the number of a class. No class has it, or a chunk could have the reference [`NIL`].
 const NO_CLASS: u8 = u8::MAX;
 /// The most classes that continue a full one. That leaves a number for each size.
 const SPARE_CLASSES_MAX: usize = NO_CLASS as usize - SIZES;
-/// A class is full with 2 to the power of this many references. Tests reach that sooner.
-const FULL_BITS: u32 = if cfg!(test) { 14 } else { INDEX_BITS };
-
-/// The number of the smallest size that holds `bytes`.
-fn size_for(bytes: usize) -> usize {
-    debug_assert!(bytes <= CHUNK_BYTES_MAX);
-    match bytes {
-        0..=256 => bytes.max(CHUNK_BYTES_MIN).div_ceil(4) - CHUNK_BYTES_MIN / 4,
-        257..=512 => FINE - 1 + (bytes - 256).div_ceil(8),
-        513..=1024 => MEDIUM - 1 + (bytes - 512).div_ceil(16),
-        _ => {
-            let doubling = (bytes - 1).ilog2();
-            COARSE - 1 + (doubling as usize - 10) * 8 + (bytes - (1 << doubling)).div_ceil(1 << (doubling - 3))
-        }
-    }
-}
-
-fn chunk_bytes(size: usize) -> usize {
-    match size {
-        0..FINE => CHUNK_BYTES_MIN + size * 4,
-        FINE..MEDIUM => 256 + (size - FINE + 1) * 8,
-        MEDIUM..COARSE => 512 + (size - MEDIUM + 1) * 16,
-        _ => {
-            let (doubling, eighth) = (10 + (size - COARSE) / 8, (size - COARSE) % 8);
-            (1 << doubling) + ((eighth + 1) << (doubling - 3))
-        }
-    }
-}
-
-/// A page has at least sixteen chunks, so that little is lost at its end.
-fn page_bytes(chunk_bytes: usize) -> usize {
-    (16 * chunk_bytes).next_power_of_two().max(FRAME_BYTES)
-}
-
-/// Tails are multiples of this, and shorter than a frame.
-const TAIL_STEP: usize = 512;
-/// A last page that needs at most this many bytes is converted back into a tail. Smaller than the longest tail, for
-/// hysteresis.
-const TAIL_BYTES_AGAIN: usize = 3 * TAIL_STEP;
-/// A class with this many pages has no tail, because one partly used frame is negligible by comparison.
-const TAIL_PAGES_MAX: usize = 16;
-
-struct Class {
-    chunk_bytes: usize,
-    page_shift: u32,
-    per_page: u32,
-    count: u32,
-    /// The capacity of the allocated memory, in chunks.
-    room: u32,
-    /// The low-water mark: with fewer chunks, some memory can be released.
-    low: u32,
-    /// Each is a run of [`Class::page_frames`] frames.
-    pages: Vec<Frame>,
-    /// How many frames of the last page are touched. Those of the other pages all are.
-    touched: u32,
-    /// The start of one more page, while it is shorter than a frame.
-    tail: Box<[u8]>,
-    /// The marks of each page, including the tail, indexed by [`Mark`]. Stored apart from `pages`, which every lookup
-    /// reads, so that more of `pages` fits into the CPU cache.
-    marks: Vec<[u64; 2]>,
-}
-
-impl Class {
-    fn new(chunk_bytes: usize) -> Self {
-        let per_page = (page_bytes(chunk_bytes) / chunk_bytes) as u32;
-        let page_shift = per_page.next_power_of_two().trailing_zeros();
-        Self {
-            chunk_bytes,
-            page_shift,
-            per_page,
-            count: 0,
-            room: 0,
-            low: 0,
-            pages: Vec::new(),
-            touched: 0,
-            tail: Box::default(),
-            marks: Vec::new(),
-        }
-    }
-
-    /// The index of the nth chunk. The number of chunks in a page need not be a power of two, so indices skip some
-    /// values; in return, locating a chunk by its index takes only a shift and a mask.
-    fn index(&self, nth: u32) -> u32 {
-        ((nth / self.per_page) << self.page_shift) | (nth % self.per_page)
-    }
-
-    fn is_full(&self) -> bool {
-        self.count >= self.per_page << (FULL_BITS - self.page_shift)
-    }
-
-    fn locate(&self, index: u32) -> (usize, usize) {
-        let page = (index >> self.page_shift) as usize;
-        let chunk = (index & ((1 << self.page_shift) - 1)) as usize;
-        (page, chunk * self.chunk_bytes)
-    }
-
-    fn page_frames(&self) -> u32 {
-        (self.per_page as usize * self.chunk_bytes).div_ceil(FRAME_BYTES) as u32
-    }
-
-    /// Grows the capacity by at least one chunk.
-    fn grow(&mut self, frames: &mut Frames) {
-        let begun = self.count % self.per_page;
-        let needed = (begun + 1) as usize * self.chunk_bytes;
-        let needed_frames = needed.div_ceil(FRAME_BYTES) as u32;
-        if begun > 0 && self.tail.is_empty() {
-            let last = *self.pages.last().expect("the class has a partly filled page");
-            frames.touch(last + self.touched, needed_frames - self.touched);
-            self.touched = needed_frames;
-        } else {
-            let tail_bytes = needed.next_multiple_of(TAIL_STEP);
-            if tail_bytes < FRAME_BYTES && self.pages.len() < TAIL_PAGES_MAX {
-                resize(&mut self.tail, tail_bytes);
-            } else {
-                let page = frames.take(self.page_frames());
-                frames.touch(page, needed_frames);
-                let tail = std::mem::take(&mut self.tail);
-                frames.bytes_mut(page, 0, tail.len()).copy_from_slice(&tail);
-                self.pages.push(page);
-                self.touched = needed_frames;
-            }
-            if begun == 0 {
-                self.marks.push([NO_MARK; 2]);
-            }
-        }
-        self.set_bounds();
-    }
-
-    /// Releases memory that is no longer needed.
-    fn shrink(&mut self, frames: &mut Frames) {
-        let (whole, begun) = ((self.count / self.per_page) as usize, self.count % self.per_page);
-        let needed = begun as usize * self.chunk_bytes;
-        while self.pages.len() > whole + usize::from(begun > 0 && self.tail.is_empty()) {
-            self.drop_page(frames);
-        }
-        if !self.tail.is_empty() {
-            // One step more than needed is kept, unless nothing is needed.
-            let kept = if begun == 0 { 0 } else { (needed + TAIL_STEP).next_multiple_of(TAIL_STEP) };
-            if kept < self.tail.len() {
-                resize(&mut self.tail, kept);
-            }
-        } else if begun > 0 {
-            let last = *self.pages.last().expect("the class has a partly filled page");
-            let needed_frames = needed.div_ceil(FRAME_BYTES) as u32;
-            frames.leave(last + needed_frames, self.touched - needed_frames);
-            self.touched = needed_frames;
-            if needed <= TAIL_BYTES_AGAIN && self.pages.len() <= TAIL_PAGES_MAX {
-                self.tail = frames.bytes(last, 0, needed.next_multiple_of(TAIL_STEP)).into();
-                self.drop_page(frames);
-            }
-        }
-        self.marks.truncate(whole + usize::from(begun > 0));
-        if self.marks.len() < self.marks.capacity() / 4 {
-            self.pages.shrink_to(self.pages.len() * 2);
-            self.marks.shrink_to(self.marks.len() * 2);
-        }
-        self.set_bounds();
-    }
-
-    fn drop_page(&mut self, frames: &mut Frames) {
-        if let Some(page) = self.pages.pop() {
-            frames.leave(page, self.touched);
-            frames.give(page, self.page_frames());
-            self.touched = if self.pages.is_empty() { 0 } else { self.page_frames() };
-        }
-    }
-
-    /// The number of chunks in full pages. Without a tail, the last page counts as not full.
-    fn in_whole_pages(&self) -> u32 {
-        let whole = if self.tail.is_empty() { self.pages.len().saturating_sub(1) } else { self.pages.len() };
-        whole as u32 * self.per_page
-    }
-
-    fn set_bounds(&mut self) {
-        let (bytes, step) = if self.tail.is_empty() {
-            (self.touched as usize * FRAME_BYTES, FRAME_BYTES)
-        } else {
-            (self.tail.len(), 2 * TAIL_STEP)
-        };
-        let chunks = |bytes: usize| ((bytes / self.chunk_bytes) as u32).min(self.per_page);
-        self.room = self.in_whole_pages() + chunks(bytes);
-        // At this number of chunks or below, a step can be released, or the page replaced by a tail.
-        let mut few = bytes.saturating_sub(step);
-        if self.tail.is_empty() && self.touched == 1 && self.pages.len() <= TAIL_PAGES_MAX {
-            few = TAIL_BYTES_AGAIN;
-        }
-        self.low = if bytes == 0 { 0 } else { self.in_whole_pages() + chunks(few) + 1 };
-    }
-
-    fn bytes(&self) -> usize {
-        let whole = self.pages.len().saturating_sub(1) * self.page_frames() as usize;
-        (whole + self.touched as usize) * FRAME_BYTES
-            + self.tail.len()
-            + self.pages.capacity() * size_of::<Frame>()
-            + self.marks.capacity() * size_of::<[u64; 2]>()
-    }
-
-    #[inline]
-    fn slice<'a>(&'a self, frames: &'a Frames, page: usize, start: usize, length: usize) -> &'a [u8] {
-        match self.pages.get(page) {
-            Some(page) => frames.bytes(*page, start, length),
-            None => &self.tail[start..start + length],
-        }
-    }
-
-    #[inline]
-    fn slice_mut<'a>(&'a mut self, frames: &'a mut Frames, page: usize, start: usize, length: usize) -> &'a mut [u8] {
-        match self.pages.get(page) {
-            Some(page) => frames.bytes_mut(*page, start, length),
-            None => &mut self.tail[start..start + length],
-        }
-    }
-
-    /// Copies the chunk `last`, which is on the last page in use, over the chunk `hole`.
-    fn overwrite(&mut self, frames: &mut Frames, hole: u32, last: u32) {
-        let ((hole_page, hole_at), (last_page, last_at)) = (self.locate(hole), self.locate(last));
-        match (self.pages.get(hole_page), self.pages.get(last_page)) {
-            (Some(to), Some(from)) => frames.copy(*from, last_at, *to, hole_at, self.chunk_bytes),
-            (Some(to), None) => frames
-                .bytes_mut(*to, hole_at, self.chunk_bytes)
-                .copy_from_slice(&self.tail[last_at..last_at + self.chunk_bytes]),
-            (None, _) => self.tail.copy_within(last_at..last_at + self.chunk_bytes, hole_at),
-        }
-    }
-}
-
-/// Resizes a tail. Always copies, because an allocator that shrinks in place would not release anything.
-fn resize(tail: &mut Box<[u8]>, bytes: usize) {
-    let mut content = Vec::with_capacity(bytes);
-    content.extend_from_slice(&tail[..tail.len().min(bytes)]);
-    content.resize(bytes, 0);
-    *tail = content.into_boxed_slice();
-}
 
 pub(crate) struct Arena {
     classes: Vec<Class>,
@@ -507,19 +264,7 @@ impl Arena {
     pub(super) fn recount(&self, other_frames: usize) -> (usize, usize) {
         let (mut touched, mut taken) = (other_frames, other_frames);
         for class in &self.classes {
-            let (whole, begun) = ((class.count / class.per_page) as usize, class.count % class.per_page);
-            let needed = begun as usize * class.chunk_bytes;
-            assert_eq!(class.pages.len(), whole + usize::from(begun > 0 && class.tail.is_empty()));
-            assert_eq!(class.marks.len(), whole + usize::from(begun > 0));
-            assert!(class.tail.len() < FRAME_BYTES && class.tail.len() <= needed + 2 * TAIL_STEP + class.chunk_bytes);
-            assert!(begun > 0 || class.tail.is_empty());
-            assert!(class.low <= class.count && class.count <= class.room);
-            if begun > 0 && class.tail.is_empty() {
-                assert_eq!(class.touched as usize, needed.div_ceil(FRAME_BYTES));
-                assert!(needed > TAIL_BYTES_AGAIN || class.pages.len() > TAIL_PAGES_MAX);
-            } else {
-                assert_eq!(class.touched, if class.pages.is_empty() { 0 } else { class.page_frames() });
-            }
+            class.check();
             touched += class.pages.len().saturating_sub(1) * class.page_frames() as usize + class.touched as usize;
             taken += class.pages.len() * class.page_frames() as usize;
         }
@@ -532,17 +277,8 @@ impl Arena {
 
 #[cfg(test)]
 mod tests {
+    use super::super::size_class::{CHUNK_BYTES_MIN, FULL_BITS};
     use super::*;
-
-    #[test]
-    fn every_size_has_the_smallest_class_that_fits() {
-        for bytes in 0..=CHUNK_BYTES_MAX {
-            let class = size_for(bytes);
-            assert!(chunk_bytes(class) >= bytes);
-            assert!(class == 0 || chunk_bytes(class - 1) < bytes);
-        }
-        assert_eq!(size_for(CHUNK_BYTES_MAX), SIZES - 1);
-    }
 
     /// For each class in turn: allocates several pages, then frees them all; the counts of touched frames must be right
     /// throughout.

@@ -13,6 +13,7 @@ pub(crate) mod items;
 pub(crate) mod order;
 pub(crate) mod overflow;
 pub(crate) mod prefetching;
+mod size_class;
 pub(crate) mod sizes;
 pub(crate) mod spare_areas;
 pub(crate) mod stored_item;
