@@ -148,10 +148,12 @@ pub(super) async fn hold_script(cluster: &Arc<Cluster>) {
         node.member.replicas.wal().inspect(|wal| wal.note_gap(id));
     }
     let has_key = |node: &Node| partition(node).lock().keyspace.peek(key.as_bytes(), 0).is_some();
+    // The follower may have taken over, and run the script itself.
+    let has_committed = |node: &Node| has_key(node) && !partition(node).lock().has_uncommitted();
     let script = ["EVAL", "return redis.call('incr', KEYS[1])", "1", &key].map(String::from).to_vec();
     ask_words(cluster, &mut leader.connect(PORT), &[script], 100).await;
     sleep(ms(3000)).await;
-    if has_key(follower) {
+    if has_committed(follower) {
         cluster.network.judge.report(INVARIANT, format!("{key} is committed without a checkpoint"));
     }
     let is_held = has_key(leader) && partition(leader).role() == Role::Leader;
@@ -160,7 +162,7 @@ pub(super) async fn hold_script(cluster: &Arc<Cluster>) {
     if is_held && partition(leader).role() == Role::Leader && !has_key(follower) {
         cluster.network.judge.report(INVARIANT, format!("{key} and the checkpoint wait for each other"));
     }
-    let is_committed = has_key(follower);
+    let is_committed = has_committed(follower);
     cut(cluster, None);
     followers_disk.stall_checkpoints(false);
     if cluster.until_logged().await && is_committed {

@@ -24,12 +24,13 @@ use std::time::Duration;
 /// For how long after its COMMIT was sent an attempt still counts as active. Afterwards anyone may resolve it.
 const COMMIT_GRACE_NS: u64 = 500_000_000;
 
-/// How long an attempt keeps its locks for a PREPARE that needs memory, besides the time that its bytes take.
-const MEMORY_WAIT: Duration = Duration::from_millis(1500);
+/// How long an attempt keeps its locks for a PREPARE, besides the time that its bytes take. That may be waiting for
+/// memory, or for a checkpoint.
+const PREPARE_WAIT: Duration = Duration::from_millis(1500);
 const DOUBLINGS_MAX: u32 = 6;
 
 /// How that wait is extended after earlier attempts. A slow link, overload and a long queue for a lock look the same as
-/// a wait for memory, and must not abort every attempt.
+/// these waits, and must not abort every attempt.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Patience {
     pub at_least: Duration,
@@ -39,7 +40,7 @@ pub(crate) struct Patience {
 
 impl Patience {
     fn wait_for(self, bytes: usize) -> Duration {
-        self.at_least.max(MEMORY_WAIT + transfer_time(bytes) * (1 << self.doublings.min(DOUBLINGS_MAX)))
+        self.at_least.max(PREPARE_WAIT + transfer_time(bytes) * (1 << self.doublings.min(DOUBLINGS_MAX)))
     }
 }
 
@@ -60,7 +61,7 @@ pub(crate) struct Attempt<'a> {
     pub no_touch: bool,
     /// Whether the commit returns only after the participants have applied it.
     pub awaits_apply: bool,
-    /// How long locks are kept while a PREPARE may be waiting for memory.
+    /// How long locks are kept while a PREPARE is unanswered.
     pub patience: Patience,
 }
 
@@ -219,7 +220,7 @@ impl<'a> Attempt<'a> {
                 partition = self.until_leaderless(steps) => Err(AbortReason::HeldUp(partition)),
             }
         });
-        if !may_hold_locks || !steps.iter().any(|step| step.batch.denyoom) || router.memory.reserve_bytes().is_none() {
+        if !may_hold_locks {
             return delivery.await;
         }
         let wait = self.patience.wait_for(steps.iter().map(|step| step.batch.bytes.len()).sum());

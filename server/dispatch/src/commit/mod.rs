@@ -32,7 +32,7 @@ pub(crate) enum AbortReason {
     HeldUp(PartitionId),
     /// The attempt was presumed abandoned, a key has expired under its locks, or keys have moved.
     Aborted,
-    /// A PREPARE that needs memory has taken so long that the attempt has released its locks.
+    /// A PREPARE has taken so long that the attempt has released its locks.
     Overdue,
     /// The transaction must restart with more locks.
     Restart,
