@@ -3,9 +3,9 @@
 //! Repairs (snapshots for voters, and for partitions that lack replicas) may go faster than rebalancing, and have a
 //! separate budget, so that they never wait for it.
 //!
-//! Unless an operator sets a rate, repairs run at full speed, and rebalancing pauses between parts in proportion to the
-//! time that the last part took. So it uses only spare capacity: on busy CPUs, parts take longer and also get smaller
-//! ([`part_size`](super::part_size)). That time is then divided among all snapshots that the node sends or receives.
+//! Unless an operator sets a rate, repairs run at full speed, and rebalancing uses spare capacity. While other load
+//! delays its parts, these get smaller ([`part_size`](super::part_size)), and it pauses between them in proportion to
+//! the time that the last one took. That time is divided among all snapshots that the node sends or receives.
 //!
 //! The log is retained while a snapshot is sent. Writers are throttled if it would outgrow its budget before the
 //! transfer ends: otherwise it would be compacted, and the snapshot would have to be sent again, forever. The same
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// Repairs may use this multiple of the configured rate.
 pub const REPAIR_RATE_FACTOR: u64 = 4;
-/// Without a rate, rebalancing pauses for this multiple of the last part's duration, up to `REST_NS_MAX`.
+/// Without a rate, delayed rebalancing pauses for this multiple of the last part's duration, up to `REST_NS_MAX`.
 const RESTS: u64 = 3;
 const REST_NS_MAX: u64 = 50_000_000;
 /// The longest pause of writers after a log entry.
@@ -126,18 +126,18 @@ impl SnapshotThrottle {
     }
 
     /// The urgency of a snapshot, and the pause after a part of `bytes` that started at `begun_ns`. Spare
-    /// capacity is divided among `sharers` transfers.
+    /// capacity is divided among `sharers` transfers; `None` if there is enough for all.
     pub(super) fn pause(
         &self,
         is_repair: bool,
         bytes: usize,
         begun_ns: u64,
         now_ns: u64,
-        sharers: usize,
+        sharers: Option<usize>,
     ) -> (Urgency, Duration) {
         let rate = self.rate.load(Ordering::Relaxed);
         if rate == 0 {
-            let rests = (RESTS + 1) * sharers.max(1) as u64 - 1;
+            let rests = sharers.map_or(0, |sharers| (RESTS + 1) * sharers.max(1) as u64 - 1);
             let rest_ns = (rests * now_ns.saturating_sub(begun_ns)).min(REST_NS_MAX);
             return if is_repair {
                 (Urgency::Urgent, Duration::ZERO)
@@ -168,7 +168,7 @@ mod tests {
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         throttle.set(1000, [moves].into());
         let pause = |partition, bytes, now_ns| {
-            throttle.pause(throttle.lacks_replicas(partition), bytes, now_ns, now_ns, 1).1.as_millis()
+            throttle.pause(throttle.lacks_replicas(partition), bytes, now_ns, now_ns, None).1.as_millis()
         };
         assert_eq!(pause(moves, 1000, 0), 1000);
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
@@ -198,12 +198,13 @@ mod tests {
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         throttle.set(0, [moves].into());
         let pause = |partition, took_ms: u64| {
-            throttle.pause(throttle.lacks_replicas(partition), 1000, 0, took_ms * 1_000_000, 1).1.as_millis()
+            throttle.pause(throttle.lacks_replicas(partition), 1000, 0, took_ms * 1_000_000, Some(1)).1.as_millis()
         };
         assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
         assert_eq!(pause(lacks, 1000), 0);
+        assert_eq!(throttle.pause(false, 1000, 0, 1_000_000, None), (Urgency::Yielding, Duration::ZERO));
         assert_eq!(
-            throttle.pause(throttle.lacks_replicas(moves), 1000, 0, 1_000_000, 3).1.as_millis(),
+            throttle.pause(throttle.lacks_replicas(moves), 1000, 0, 1_000_000, Some(3)).1.as_millis(),
             11,
             "a twelfth of the time for each of three"
         );

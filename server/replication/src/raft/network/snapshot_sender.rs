@@ -78,7 +78,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
                 || self.partition.is_reader_requested(ReaderPurpose::Saving);
             let now_ns = boot_ns();
             let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
-            let sharers = if sizer.are_held_up() { self.host.throttle.sending() + receiving } else { 1 };
+            let sharers = sizer.are_held_up().then(|| self.host.throttle.sending() + receiving);
             let is_repair = is_for_voter || self.host.throttle.lacks_replicas(self.partition.id());
             let (urgency, pause) = match is_hurried {
                 true => (Urgency::Urgent, Duration::ZERO),
