@@ -6,9 +6,10 @@ use super::network::PART_TIMEOUT;
 use super::types::Vote;
 use crate::partition::entry::{LeaderId, SnapshotMeta};
 use crate::partition::memory::footprint::Charge;
+use crate::partition::memory::reservation::Reservation;
 use crate::partition::{MemoryBudget, Partition, SpeculativeEntry};
 use larder_base::clock::{Tick, UnixMs};
-use larder_base::ids::ReplicaId;
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_keyspace::{Keyspace, KeyspaceShape, SnapshotLoader, reclaim};
 use std::sync::Arc;
 
@@ -17,7 +18,11 @@ type Arrived = (Vote, Snapshot);
 
 /// Receives snapshots for one replica, one transfer at a time.
 pub(super) struct Receiver {
+    me: NodeNo,
     incoming: Option<Incoming>,
+    /// The room for a replica that is new on this node, and the boot time at which its snapshot was last offered.
+    reservation: Option<Reservation>,
+    offered_ns: u64,
     /// Bytes a second at which the last large snapshot came, and the boot time of its end.
     last: Option<(u64, u64)>,
     /// The boot time since which snapshots are refused until other replicas have shrunk.
@@ -85,17 +90,17 @@ impl Incoming {
 }
 
 impl Receiver {
-    pub(super) fn new() -> Self {
-        Self { incoming: None, last: None, deferred_ns: None }
+    pub(super) fn new(me: NodeNo) -> Self {
+        Self { me, incoming: None, reservation: None, offered_ns: 0, last: None, deferred_ns: None }
     }
 
     /// Begins a transfer; one that was going on is dropped. Returns false if this node is already receiving another
-    /// snapshot, or should first.
+    /// snapshot, should first, or has yet to make room.
     pub(super) fn begin(
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
-        partition: &Partition,
+        partition: &Arc<Partition>,
         permits: &Arc<tokio::sync::Semaphore>,
         budget: &MemoryBudget,
         now_ns: u64,
@@ -105,13 +110,19 @@ impl Receiver {
         let meta = reader.snapshot_meta()?;
         let clock = reader.u64()?;
         let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
-        self.abandon();
+        self.drop_incoming();
         let deferred_ns = self.deferred_ns.take().filter(|since_ns| now_ns < since_ns + 2 * DEFERRAL_NS_MAX);
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
         let deferred_ns = deferred_ns.unwrap_or(now_ns);
         let awaits_room = || budget.awaits_shrinking(partition, now_ns) || budget.awaits_closing(shape);
         if now_ns < deferred_ns + DEFERRAL_NS_MAX && awaits_room() {
             self.deferred_ns = Some(deferred_ns);
+            return Ok(false);
+        }
+        // Leaders keep the room of a node's earlier replica free, even after a crash.
+        let is_new = meta.last_membership.membership().voter_ids().all(|id| ReplicaId::unpack(id).node != self.me);
+        self.offered_ns = now_ns;
+        if is_new && !partition.footprint.has_items() && budget.awaits_room(partition, &mut self.reservation, now_ns) {
             return Ok(false);
         }
         let speculative = match reader.u64() {
@@ -209,9 +220,18 @@ impl Receiver {
         Ok(Some((incoming.vote, Snapshot { meta: incoming.meta, snapshot })))
     }
 
+    /// The reservation of the snapshot that has just [arrived](Self::end).
+    pub(super) fn take_reservation(&mut self) -> Option<Reservation> {
+        self.reservation.take()
+    }
+
     /// Drops a transfer whose sender has given up or is gone. Otherwise this node could receive no other snapshot.
     pub(super) fn expire(&mut self, now_ns: u64) {
-        if self.last_part_ns().is_some_and(|at_ns| now_ns.saturating_sub(at_ns) > INCOMING_IDLE_MAX_NS) {
+        let (since_ns, idle_max_ns) = match self.last_part_ns() {
+            Some(at_ns) => (at_ns, INCOMING_IDLE_MAX_NS),
+            None => (self.offered_ns, DEFERRAL_NS_MAX),
+        };
+        if now_ns.saturating_sub(since_ns) > idle_max_ns {
             self.abandon();
         }
     }
@@ -228,8 +248,13 @@ impl Receiver {
         self.incoming.as_ref().map(|incoming| incoming.last_part_ns)
     }
 
-    /// Drops the current transfer.
+    /// Drops the current transfer, and its reservation.
     pub(super) fn abandon(&mut self) {
+        self.drop_incoming();
+        self.reservation = None;
+    }
+
+    fn drop_incoming(&mut self) {
         // Dropping a large keyspace takes long.
         self.incoming.take().into_iter().for_each(|incoming| reclaim::later(incoming.keyspace));
     }

@@ -79,6 +79,9 @@ impl Maintenance {
     pub(crate) fn evict(&self) -> EvictionProgress {
         self.compress_for(|| self.budget.shortfall_bytes());
         let progress = self.evict_for(Shortage::Node);
+        if progress == EvictionProgress::Nothing && self.budget.cancel_reservation() {
+            return self.evict();
+        }
         self.budget.lacks_victims.store(progress == EvictionProgress::Nothing, Ordering::Relaxed);
         progress
     }

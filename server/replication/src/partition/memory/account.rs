@@ -75,7 +75,7 @@ pub(crate) struct Room {
     pub reserve: usize,
     /// What the largest waiting entry needs.
     pub demand: usize,
-    /// What has to go because the limit was lowered, or fragmentation has grown. Writes do not wait for that.
+    /// What has to go for a lowered limit, for fragmentation or for a reservation. Writes do not wait for that.
     pub surplus: usize,
 }
 

@@ -8,7 +8,8 @@
 //! need no memory) go ahead of it. Eviction keeps a reserve free. An entry that needs more registers a [`Demand`],
 //! which is also reported to the leaders of the other replicas on this node.
 //!
-//! A limit that is set below current usage takes effect gradually, and so does fragmentation: see [`Ceiling`].
+//! A limit that is set below current usage takes effect gradually, and so do fragmentation and a
+//! [reservation](super::reservation): see [`Ceiling`].
 
 use super::account::{Account, Room, WorkingKind, WorkingMemory, reserve_of};
 use super::ceiling::{Ceiling, next_step};
@@ -43,6 +44,8 @@ pub struct MemoryBudget {
     pub(super) partitions: Arc<PartitionTable>,
     limit_bytes: AtomicUsize,
     ceiling: Ceiling,
+    /// What is kept free for an arriving replica.
+    pub(super) reserved: Arc<AtomicUsize>,
     pub(super) stored_max: super::container::StoredMax,
     /// Per-database quotas.
     pub(crate) database_quotas: DatabaseQuotas,
@@ -149,19 +152,34 @@ impl MemoryBudget {
         self.limit_bytes.load(Ordering::Acquire)
     }
 
-    /// The effective limit: the configured one, or more while a surplus is being evicted.
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.reserved.load(Ordering::Relaxed)
+    }
+
+    /// What eviction aims at: the limit, less the reservation.
+    fn target_bytes(&self) -> usize {
+        self.limit_bytes().saturating_sub(self.reserved_bytes())
+    }
+
+    /// The effective limit: the target, or more while a surplus is being evicted.
     pub(super) fn allowed_bytes(&self) -> usize {
         match self.limit_bytes() {
             0 => usize::MAX,
-            limit if self.may_be_freed() => self.ceiling.above(limit),
+            _ if self.may_be_freed() => self.ceiling.above(self.target_bytes()),
             limit => limit,
         }
     }
 
-    /// By how much the effective limit exceeds the configured one.
+    /// By how much the effective limit exceeds the target.
     pub(super) fn surplus_bytes(&self) -> usize {
-        let limit = self.limit_bytes();
-        if limit != 0 && self.may_be_freed() { self.ceiling.above(limit) - limit } else { 0 }
+        let target = self.target_bytes();
+        if self.limit_bytes() != 0 && self.may_be_freed() { self.ceiling.above(target) - target } else { 0 }
+    }
+
+    /// Makes what is in use beyond the target a surplus, which no write waits for.
+    pub(crate) fn tolerate_usage(&self) {
+        let account = self.account();
+        self.ceiling.set(account.charged() + account.reserve());
     }
 
     /// Whether `bytes` more may be used.
@@ -169,9 +187,9 @@ impl MemoryBudget {
         self.charged_bytes() + bytes <= self.allowed_bytes()
     }
 
-    /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the limit itself applies.
+    /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the target applies.
     pub(in crate::partition) fn lower_ceiling(&self) -> bool {
-        self.ceiling.lower(next_step(self.charged_bytes(), self.reserve_bytes()), self.limit_bytes())
+        self.ceiling.lower(next_step(self.charged_bytes(), self.reserve_bytes()), self.target_bytes())
     }
 
     /// Makes the limit itself apply. Call this when nothing more can be evicted.
@@ -225,10 +243,12 @@ impl MemoryBudget {
         let working = self.fragmentation.working_bytes(uncharged, account.share);
         let (resident, allowed, surplus) =
             (resident.saturating_sub(working), self.allowed_bytes(), self.surplus_bytes());
+        // Pages that were freed for an arriving replica are about to be used again.
+        let resident_max = allowed.max(account.limit);
         if self.fragmentation.awaits(surplus) {
-            return resident > allowed;
+            return resident > resident_max;
         }
-        let is_large = self.fragmentation.record(resident, allowed, bytes_max);
+        let is_large = self.fragmentation.record(resident, resident_max, bytes_max);
         if let Some(grown @ 1..) = self.fragmentation.bytes().checked_sub(before) {
             // If the last step is still a surplus, eviction does not keep up. Writes then wait for this one.
             if surplus == 0 {
@@ -325,7 +345,8 @@ impl MemoryBudget {
         let stored = self.partitions.bytes_bound() + self.compressor.memory_bytes();
         let lasting = load(&self.overhead_bytes) + self.fragmentation.bytes();
         let buffers = load(&self.clients_bytes) + load(&self.messages_bytes);
-        limit.saturating_sub(stored + lasting + buffers + reserve_of(limit, false) + self.demand_bytes())
+        let kept_free = reserve_of(limit, false) + self.demand_bytes() + self.reserved_bytes();
+        limit.saturating_sub(stored + lasting + buffers + kept_free)
     }
 
     /// Whether a replica that is being loaded, and has `bytes` so far, must compress its values. They may all belong

@@ -364,3 +364,59 @@ fn a_wait_for_a_sibling_is_reported_with_and_without_a_limit() {
         assert!(!lacks_items(2 * HOUR_NS));
     }
 }
+
+/// A full node of 256 MiB with one replica, and a second partition of `arriving` MiB that is on its way there.
+fn awaiting(arriving: usize) -> (Arc<MemoryBudget>, [Arc<Partition>; 2]) {
+    let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(Some(FOLLOWER))));
+    let partitions = [0, 1].map(new);
+    partitions.iter().for_each(|partition| partition.set_proposals(Some(Arc::new(Inbox::default()))));
+    let budget = MemoryBudget::new(&PartitionTable::new(partitions.clone()));
+    budget.set_evicts(true);
+    budget.set_limit_bytes(256 * MIB);
+    partitions[0].footprint.set(1, 248 * MIB);
+    partitions[1].footprint.set(0, 0);
+    let replicas = vec![ReportedReplica { partition: PartitionId(1), index: 1, bytes: arriving * MIB, oldest: 0 }];
+    budget.note_report(FOLLOWER, MemoryReport { replicas, ..report(1, 0) }, 0);
+    (budget, partitions)
+}
+
+#[test]
+fn a_full_node_makes_room_for_the_share_of_a_new_replica_while_writes_go_on() {
+    let ((budget, [held, new]), mut reservation) = (awaiting(248), None);
+    assert!(budget.awaits_room(&new, &mut reservation, 0));
+    assert_eq!((budget.surplus_bytes(), free_bytes(&budget) as usize), (124 * MIB, 8 * MIB));
+    assert!(budget.awaits_room(&new, &mut None, 0), "one reservation at a time");
+    let report = budget.report_to(FOLLOWER, 0).unwrap();
+    assert_eq!(Vec::from_iter(report.replicas.iter().map(|it| it.partition)), [PartitionId(0)]);
+
+    held.footprint.set(2, 124 * MIB);
+    assert!(!budget.lower_ceiling() && !budget.awaits_room(&new, &mut reservation, 0));
+    assert_eq!(free_bytes(&budget) as usize, 8 * MIB, "the room stays free");
+    let report = budget.report_to(FOLLOWER, HOUR_NS).unwrap();
+    assert!(report.data_limit > Some(255 * MIB), "no leader refuses writes for it");
+    assert_eq!(report.surplus, 124 * MIB);
+    new.footprint.set(1, 124 * MIB);
+    assert_eq!((budget.reserved_bytes(), free_bytes(&budget) as usize), (0, 8 * MIB));
+}
+
+#[test]
+fn a_reservation_neither_refuses_writes_nor_holds_up_a_snapshot_for_ever() {
+    let ((budget, [_, new]), mut reservation) = (awaiting(100), None);
+    assert!(budget.awaits_room(&new, &mut reservation, 0));
+    assert!(!budget.awaits_room(&new, &mut reservation, HOUR_NS), "evictions have stalled");
+    budget.drop_ceiling();
+    assert!(!budget.has(0) && budget.cancel_reservation() && budget.has(8 * MIB));
+    assert!(!budget.awaits_room(&new, &mut reservation, 0) && !budget.cancel_reservation());
+
+    let ((budget, [_, new]), mut reservation) = (awaiting(100), None);
+    budget.set_evicts(false);
+    assert!(!budget.awaits_room(&new, &mut reservation, 0) && reservation.is_none());
+}
+
+#[test]
+fn a_container_needs_room_for_a_large_value_and_its_log_entry() {
+    let mut leader = Leader::new(0, 0);
+    leader.budget.set_container_room(Some(100 * MIB as isize));
+    assert_eq!(leader.judge(60 * MIB, 0), Verdict::Refused);
+    assert!(leader.goes(40 * MIB, 0));
+}

@@ -42,7 +42,12 @@ pub(in crate::partition) fn could_keep(
         let kept = kept.saturating_sub(own_bytes.saturating_sub(data_bytes) + error);
         Room { free: room.free.saturating_add_unsigned(data_bytes.saturating_sub(kept)), ..room }.fits(wanted)
     };
-    let fits_here = |room| fits(room, budget.account().data, &|_| !budget.awaits_compression());
+    let fits_here = |room: Room| {
+        // A reservation gives way to a write.
+        let lowered = budget.limit_bytes().saturating_sub(budget.allowed_bytes());
+        let room = Room { free: room.free.saturating_add_unsigned(lowered), ..room };
+        fits(room, budget.account().data, &|_| !budget.awaits_compression())
+    };
     let fits_peer = |peer: &Arc<Peer>| {
         let data_bytes = peer.data_bytes(&budget.partitions, now_ns).max(0) as usize;
         let measured = |partition: &Partition| peer.holds(partition.id()) && !peer.is_compressing(now_ns);

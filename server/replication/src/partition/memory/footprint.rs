@@ -42,6 +42,8 @@ pub(crate) struct Footprint {
     pub absent_bytes: AtomicUsize,
     /// The items of a snapshot that is arriving.
     pub incoming_bytes: Arc<AtomicUsize>,
+    /// What a [`Reservation`](super::reservation::Reservation) keeps free until this replica has items.
+    reservation: Mutex<Option<Charge>>,
     /// The nodes of the other replicas, while this one leads.
     pub followers: Mutex<Vec<NodeNo>>,
     /// Recent indexes, each with the size of the data just before the next entry.
@@ -126,8 +128,19 @@ impl Footprint {
             let mut history = self.history.lock();
             history.resize(HISTORY, (NO_ITEMS, 0));
             history[before as usize % HISTORY] = (before, self.data_bytes());
+        } else if index != NO_ITEMS {
+            self.set_reservation(None);
         }
         self.index.store(index, Relaxed);
+    }
+
+    #[cold]
+    pub(super) fn set_reservation(&self, charge: Option<Charge>) -> Option<Charge> {
+        std::mem::replace(&mut self.reservation.lock(), charge)
+    }
+
+    pub(super) fn has_reservation(&self) -> bool {
+        self.reservation.lock().is_some()
     }
 
     #[cfg(test)]

@@ -14,6 +14,7 @@ mod log_limits;
 pub(crate) mod peers;
 pub(crate) mod quota;
 pub(crate) mod report;
+pub(crate) mod reservation;
 pub(crate) mod wait;
 
 impl super::PartitionState {

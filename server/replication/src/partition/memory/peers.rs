@@ -262,14 +262,21 @@ impl MemoryBudget {
         report.replicas.iter().find(|replica| replica.partition == id).map(|replica| replica.index)
     }
 
+    /// The size of a partition's most advanced replica on another node; 0 without a fresh report of one.
+    pub(super) fn reported_bytes(&self, id: PartitionId, now_ns: u64) -> usize {
+        self.latest_replica(id, now_ns).filter(|it| it.index != NO_ITEMS).map_or(0, |it| it.bytes)
+    }
+
+    fn latest_replica(&self, id: PartitionId, now_ns: u64) -> Option<ReportedReplica> {
+        let all = self.peers.all.read();
+        let replicas = all.values().filter_map(|peer| peer.fresh(now_ns)).flat_map(|report| &report.replicas);
+        replicas.filter(|it| it.partition == id).max_by_key(|it| it.index).copied()
+    }
+
     /// Whether a snapshot of `partition` should wait for other replicas to catch up. Partitions grow and shrink while a
     /// node is away, and it would exceed its limit if it got those that have grown first.
     pub(crate) fn awaits_shrinking(&self, partition: &Partition, now_ns: u64) -> bool {
-        let all = self.peers.all.read();
-        let latest = |id: PartitionId| {
-            let reports = all.values().filter_map(|peer| peer.fresh(now_ns));
-            reports.flat_map(|report| &report.replicas).filter(|it| it.partition == id).max_by_key(|it| it.index)
-        };
+        let latest = |id: PartitionId| self.latest_replica(id, now_ns);
         let surplus = |other: &Arc<Partition>| {
             let (index, latest) = (other.footprint.settled_index()?, latest(other.id())?);
             (latest.index > index + LAG_ENTRIES_MAX).then(|| other.footprint.data_bytes().saturating_sub(latest.bytes))
@@ -307,8 +314,10 @@ impl MemoryBudget {
                 waiting.map(|it| ReportedReplica { partition: it.id(), index: NO_ITEMS, bytes: 0, oldest: 0 });
             return Some(MemoryReport { replicas: replicas.collect(), ..MemoryReport::default() });
         }
-        let (account, allowed) = (self.account(), self.allowed_bytes());
-        let is_full = account.charged() + 2 * account.reserve() + demand > allowed;
+        // Leaders remember a limit, and refuse writes for it. So a reservation is reported as a surplus.
+        let (account, reserved) = (self.account(), self.reserved_bytes());
+        let allowed = self.allowed_bytes().max(account.limit);
+        let is_full = account.charged() + 2 * account.reserve() + demand + reserved > allowed;
         let receiver = self.peer(node).filter(|_| is_full);
         let describe = |partition: &Arc<Partition>| {
             let is_unseen = receiver.as_ref().is_some_and(|peer| !peer.holds(partition.id()));
@@ -316,7 +325,10 @@ impl MemoryBudget {
             let index = partition.footprint.reported_index();
             ReportedReplica { partition: partition.id(), index, bytes: partition.footprint.data_bytes(), oldest }
         };
-        let held = || self.partitions.iter().filter(|it| !it.is_absent() || it.is_loading());
+        // The receiver may remember the size of a replica for which memory is reserved. It must not count twice.
+        let held = self.partitions.iter().filter(|it| !it.is_absent() || it.is_loading());
+        let replicas = held.filter(|it| !it.footprint.has_reservation()).map(describe).collect();
+        let reserved = reserved.min(self.reserved_bytes());
         // A keyspace takes some memory even without a replica.
         let unheld = self.partitions.iter().filter(|it| !it.footprint.has_items()).map(|it| it.footprint.data_bytes());
         let beside_data = account.charged() - account.data + unheld.sum::<usize>();
@@ -325,10 +337,10 @@ impl MemoryBudget {
             container_room: self.container_room(),
             reserve: account.reserve(),
             demand,
-            surplus: self.surplus_bytes(),
+            surplus: if account.limit == 0 { 0 } else { allowed - account.limit + reserved },
             is_compressing: self.awaits_compression(),
             is_exhausted: self.is_exhausted(|| now_ns),
-            replicas: held().map(describe).collect(),
+            replicas,
         })
     }
 }

@@ -90,7 +90,8 @@ impl MemoryBudget {
         let cost = self.cost(bytes, commands);
         let is_new_and_long = cost > LONG_COST_BYTES && memory_wait.as_ref().is_none_or(|wait| wait.cost != cost);
         let verdict = match self.least_room(partition, now_ns).filter(|(room, _)| !room.fits(cost)) {
-            _ if !self.fits_containers(partition, cost, now_ns) => Verdict::Refused,
+            // The kernel counts the log's copy whole.
+            _ if !self.fits_containers(partition, cost.max(2 * bytes), now_ns) => Verdict::Refused,
             _ if is_new_and_long && !could_keep(self, &self.holders(partition), cost, now_ns) => Verdict::Refused,
             None => Verdict::Goes(cost),
             Some(_) if self.is_beyond_limit(bytes) => Verdict::Refused,

@@ -520,9 +520,13 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer: &mut BytesMut,
     ) -> Result<(), Option<Malformed>> {
         let (vote, snapshot) = self.receiver.lock().end(from, body)?.ok_or(None)?;
-        let last = snapshot.meta.last_log_id;
+        let (last, reservation) = (snapshot.meta.last_log_id, self.receiver.lock().take_reservation());
         self.resync.set_replaced(true);
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
+        if reservation.is_some() {
+            // The replica may be larger than its share, since it has not lost its oldest keys yet.
+            self.host.budget.tolerate_usage();
+        }
         // Record the gap only now, so that any later checkpoint has the new items.
         self.log.skip_to(last);
         self.resync.set_replaced(false);

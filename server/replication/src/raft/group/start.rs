@@ -69,7 +69,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             log,
             inbox,
             host,
-            receiver: Mutex::new(Receiver::new()),
+            receiver: Mutex::new(Receiver::new(me.node)),
             sampler: LeaseSampler::default(),
             grants: Default::default(),
             requests,
