@@ -118,7 +118,7 @@ fn ranges_wanted(state: &MetadataState) -> usize {
         (weights.iter().map(|weight| *weight as f64 / lightest).sum::<f64>().round() as usize).min(2 * weights.len());
     let initial = usize::from(state.initial_partitions());
     // Some sizes need fewer ranges than smaller ones do. A cluster that grows merges none for that.
-    let ranges = (1..=nodes).map(|nodes| fewest_ranges(initial, nodes)).max().unwrap_or(initial);
+    let ranges = (state.replicas() + 1..=nodes).map(|nodes| fewest_ranges(initial, nodes)).max().unwrap_or(initial);
     ranges.min(initial + usize::from(ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX)
 }
 

@@ -103,6 +103,16 @@ fn every_node_holds_and_leads_its_share_whatever_the_cluster_was_founded_with() 
 }
 
 #[test]
+fn one_partition_becomes_four_equal_ones_on_four_nodes() {
+    let mut cluster = Cluster::new(1);
+    for nodes in 1..=4 {
+        cluster.add(nodes, 100, None);
+        cluster.settle();
+    }
+    assert_eq!((cluster.state.partitions.len(), cluster.imbalance()), (4, (0.0, 0.0)));
+}
+
+#[test]
 fn a_hundred_unequal_nodes_survive_the_loss_of_a_zone() {
     let mut cluster = Cluster::new(12);
     (1..=100).for_each(|no| cluster.add(no, 100 + 50 * u64::from(no % 2), Some(no % 5)));

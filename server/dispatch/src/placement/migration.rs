@@ -247,8 +247,10 @@ impl Migrator {
         };
         let result = self.step(placement, state, plan).await;
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
-        self.was_out_of_memory =
-            matches!(result, Err(AbortReason::Failed(Failure::OutOfMemory) | AbortReason::Overdue));
+        self.was_out_of_memory = match result {
+            Err(AbortReason::Overdue) => placement.router.memory.reserve_bytes().is_some(),
+            _ => matches!(result, Err(AbortReason::Failed(Failure::OutOfMemory))),
+        };
         if let (Err(reason), STALLED_FAILURES..) = (result, self.failures) {
             static STALLED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = STALLED.may_repeat() {
@@ -318,9 +320,10 @@ impl Migrator {
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
         let mut change = Change::begin(placement, map, others).await?;
         change.lock_source(source, &map.advanced((source, locked))).await?;
-        // A node holds the items of a step twice until it commits. The reserve has room for that.
-        let room =
-            if self.was_out_of_memory { 0 } else { placement.router.memory.reserve_bytes().unwrap_or(STEP_BYTES) };
+        // A node holds the items of a step twice until it commits, and has them in a log. That must fit into the
+        // reserve beside the writes of clients, or keys would be evicted for it.
+        let reserve = placement.router.memory.reserve_bytes();
+        let room = if self.was_out_of_memory { 0 } else { reserve.map_or(STEP_BYTES, |bytes| bytes / 4) };
         let step_bytes = room.clamp(EXEMPT_STEP_BYTES, STEP_BYTES);
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
