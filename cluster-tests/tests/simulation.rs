@@ -98,6 +98,13 @@ fn a_full_cache_serves_through_trouble_at_one_node() {
 }
 
 #[test]
+fn a_full_cache_grows_and_shrinks() {
+    let mut report = run(0..3, Focus::on(&[Feature::LowLoad], &[Fault::Resize]));
+    report.take(run(3..6, Focus::on(&[Feature::LowLoad, Feature::Wal], &[Fault::Resize])));
+    assert!(counted(&report, "joins and drains of a full cache") >= 12);
+}
+
+#[test]
 #[ignore = "runs in .ci/long"]
 fn time_returns_to_corrected_clocks() {
     let mut report = run(0..16, Focus::on(&[Feature::LowLoad, Feature::Wal], &[Fault::WrongClocks]));
@@ -130,6 +137,8 @@ fn a_partition_without_a_majority_fails_at_once() {
 #[test]
 fn a_script_commits_only_once_a_disk_has_it() {
     run(0..6, Focus::on(&[Feature::LowLoad], &[Fault::HeldScript]));
+    // Its partition must not hold up the transactions of others meanwhile.
+    run(0..6, Focus::on(&[Feature::Sharded, Feature::LowLoad], &[Fault::HeldScript]));
 }
 
 /// The time is checked in `outages::failover`.

@@ -6,8 +6,8 @@ use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
 use super::{
-    absences, clocks, cluster_clients, full_cache, operator, outages, panics, power, pubsub, restarts, saved_keys,
-    slowness, timed,
+    absences, clocks, cluster_clients, full_cache, operator, outages, panics, power, pubsub, resizing, restarts,
+    saved_keys, slowness, timed,
 };
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
@@ -150,6 +150,8 @@ factors! {
         WrongClocks: "wrong-clocks", 20;
         /// A script waits for a checkpoint, since one voter is away and the other two have just got snapshots.
         HeldScript: "held-script", 5;
+        /// A full cache splits its one partition for a fourth and a fifth node, and merges again. Nodes may crash.
+        Resize: "resize", 25;
     }
 }
 
@@ -194,13 +196,14 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::PlannedChanges,
     Fault::WrongClocks,
     Fault::HeldScript,
+    Fault::Resize,
 ];
 
 /// Scenarios that bound how long commands take.
 pub const DELAYS: &[Fault] = &[Fault::SlowNode, Fault::EvenDelays, Fault::LostMajority];
 
 /// Scenarios that fill a larger memory with their own keys.
-pub const FULL_CACHES: &[Fault] = &[Fault::FullCache, Fault::InterruptedResync];
+pub const FULL_CACHES: &[Fault] = &[Fault::FullCache, Fault::InterruptedResync, Fault::Resize];
 
 /// The faults of a run.
 #[derive(Debug, Clone)]
@@ -337,6 +340,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Absence => absences::run(Arc::clone(cluster)).await,
         Fault::FullCache => full_cache::trouble_at_one_node(cluster, index, no).await,
         Fault::InterruptedResync => full_cache::interrupt_resync(cluster, index, no).await,
+        Fault::Resize => resizing::run(cluster).await,
         Fault::Cordon => slowness::cordon_for_a_while(cluster, no),
         Fault::SlowNode => slowness::of_one_node(cluster, index, no).await,
         Fault::EvenDelays => slowness::even_delays(cluster, index, no).await,

@@ -22,7 +22,7 @@ use std::time::Duration;
 pub(super) const LIMIT_BYTES: usize = 2 * 1024 * 1024;
 const VALUE_BYTES: usize = 4096;
 /// The pause between two writes, and how long one may take.
-const PERIOD_MS: u64 = 6;
+pub(super) const PERIOD_MS: u64 = 6;
 const LATENCY_MS_MAX: u64 = 3_000;
 /// An absence is short if the logs of no node grow by more than it may retain for absent replicas.
 const SHORT_BYTES_MAX: usize = LIMIT_BYTES / 32 * 3;
@@ -44,7 +44,7 @@ enum Trouble {
 }
 
 /// A client of the healthy nodes that stores new keys.
-struct Writer<'a> {
+pub(super) struct Writer<'a> {
     cluster: &'a Cluster,
     nodes: Vec<Arc<Node>>,
     stream: Stream,
@@ -53,17 +53,22 @@ struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Fills the cache. All nodes but `troubled` count as healthy.
-    async fn fill(cluster: &'a Cluster, troubled: NodeNo, is_strict: bool) -> Self {
+    /// All nodes but `troubled` count as healthy.
+    pub(super) fn new(cluster: &'a Cluster, troubled: NodeNo, is_strict: bool) -> Self {
         let mut nodes = cluster.network.nodes();
-        let capacity = LIMIT_BYTES * nodes.len() / 3;
         nodes.retain(|node| node.member.me.node != troubled);
-        let mut writer = Self { cluster, nodes, stream: Stream::new(below(u64::MAX), 0), is_strict };
+        Self { cluster, nodes, stream: Stream::new(below(u64::MAX), 0), is_strict }
+    }
+
+    /// A new one that has filled the cache.
+    async fn fill(cluster: &'a Cluster, troubled: NodeNo, is_strict: bool) -> Self {
+        let capacity = LIMIT_BYTES * cluster.network.nodes().len() / 3;
+        let mut writer = Self::new(cluster, troubled, is_strict);
         writer.write(capacity / 4 * 5, 0).await;
         writer
     }
 
-    async fn write(&mut self, bytes: usize, pause_ms: u64) {
+    pub(super) async fn write(&mut self, bytes: usize, pause_ms: u64) {
         let mut lines: Vec<_> = self.nodes.iter().map(|node| node.connect(PORT)).collect();
         for turn in (0..bytes / VALUE_BYTES).take_while(|_| !self.cluster.load_is_over()) {
             let key = KeyKind::Protected.key((3 << 40) + self.stream.below(1 << 32));

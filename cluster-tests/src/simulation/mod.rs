@@ -45,6 +45,7 @@ mod power;
 mod protected;
 mod pubsub;
 mod queues;
+mod resizing;
 mod restarts;
 mod run;
 mod runner;

@@ -177,7 +177,8 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> (boo
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();
     clients.extend(extras.start(cluster));
     let formed = cluster.until_up(shape.machines).await;
-    if shape.has(Feature::Migrations) && shape.zones == 0 {
+    // The other runs have migrations of their own.
+    if shape.has(Feature::Migrations) && shape.zones == 0 && !shape.factors.has_any(&[Fault::Resize]) {
         clients.extend(migrations::start(cluster).await);
     }
     cluster.network.set_conditions(shape.plan.conditions);

@@ -37,10 +37,9 @@ impl Shape {
             Some(nodes) => (nodes, 12),
             None => draw_size(factors),
         };
-        let is_quiet =
-            [OUTAGES, DELAYS, &[Fault::Failover, Fault::FullCache, Fault::PlannedChanges, Fault::WrongClocks]]
-                .iter()
-                .any(|it| factors.has_any(it));
+        let judge_service =
+            [Fault::Failover, Fault::FullCache, Fault::PlannedChanges, Fault::WrongClocks, Fault::Resize];
+        let is_quiet = [OUTAGES, DELAYS, &judge_service].iter().any(|it| factors.has_any(it));
         let conditions = match below(3) {
             _ if is_quiet => NetworkConditions::FAIR,
             0 => NetworkConditions::FAIR,
@@ -144,7 +143,7 @@ fn draw_size(factors: Factors) -> (usize, u16) {
     let is_sharded = factors.has(Feature::Sharded);
     let (machines, partitions) = match () {
         () if factors.has_any(&[Fault::Failover]) => (3, 12),
-        () if factors.has_any(&[Fault::HeldScript]) => (3, 1),
+        () if factors.has_any(&[Fault::Resize]) || factors.has_any(&[Fault::HeldScript]) && !is_sharded => (3, 1),
         () if factors.has_any(&[Fault::FullCache]) && is_sharded && chance(500) => (5, 5),
         () if factors.has_any(DELAYS) && is_sharded && chance(700) => (5, 5),
         () if factors.has_any(DELAYS) || factors.has_any(&[Fault::PlannedChanges]) => (3, 3),

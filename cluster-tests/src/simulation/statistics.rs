@@ -81,6 +81,7 @@ counters! {
     line: "clients in line",
     bank_transfer: "transfers between accounts",
     resync_interrupted: "resyncs interrupted after stale items were discarded",
+    resized: "joins and drains of a full cache",
     coordinated_checkpoint: "coordinated checkpoints",
     slow_node: "nodes that were avoided and got their work back",
     redirect: "redirects that cluster clients have followed",

@@ -212,6 +212,7 @@ const PERSISTENCE: &[Feature] = &[Feature::Checkpoints, Feature::Wal, Feature::S
 
 /// Factors, and the features of which each of them needs one.
 const NEEDS: &[(Factors, &[Feature])] = &[
+    (faults(&[Fault::Resize]), &[Feature::Migrations]),
     (Factors::of(&[Feature::Migrations, Feature::OneReplica], &[Fault::Merge, Fault::MergePanic]), &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Lists, Feature::StringGroups, Feature::Scripts]),
@@ -273,6 +274,11 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         "the bounds of this scenario leave no room for keys that move, or for another client that fills the memory",
     ),
     (
+        faults(&[Fault::Resize]),
+        features(&[Feature::EarlyRepair, Feature::Protection]),
+        "the bounds of this scenario leave no room for repairs, or for another client that fills the memory",
+    ),
+    (
         faults(&[Fault::PlannedChanges]),
         features(&[Feature::Migrations, Feature::MemoryLimit, Feature::EarlyRepair]),
         "this scenario checks that only its own changes move slots, and that no command fails",
@@ -284,7 +290,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     ),
     (
         faults(&[Fault::HeldScript]),
-        features(&[Feature::Sharded, Feature::Migrations, Feature::EarlyRepair]),
+        features(&[Feature::Migrations, Feature::EarlyRepair]),
         "this scenario follows one key in one partition with the same voters",
     ),
     (faults(DELAYS), features(&[Feature::Migrations]), "commands wait for keys that migrate"),
