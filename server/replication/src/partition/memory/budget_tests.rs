@@ -395,6 +395,8 @@ fn a_full_node_makes_room_for_the_share_of_a_new_replica_while_writes_go_on() {
     let report = budget.report_to(FOLLOWER, HOUR_NS).unwrap();
     assert!(report.data_limit > Some(255 * MIB), "no leader refuses writes for it");
     assert_eq!(report.surplus, 124 * MIB);
+    // The report has published the real size of the items.
+    held.footprint.set(3, 124 * MIB);
     new.footprint.set(1, 124 * MIB);
     assert_eq!((budget.reserved_bytes(), free_bytes(&budget) as usize), (0, 8 * MIB));
 }
