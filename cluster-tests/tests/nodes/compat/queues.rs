@@ -1,12 +1,14 @@
 //! Celery, RQ, BullMQ, Sidekiq and Dramatiq in one database with a cache that overflows. See `queues/main.py`.
 
 use super::{SCRIPT_LIMIT, TOOLS, conclude, run, run_script_within};
-use cluster_tests::process::{Cluster, leave_out, wait_until};
+use cluster_tests::process::{Cluster, Permit, leave_out, wait_until};
 use std::process::Command;
 use std::time::Duration;
 
 /// Above the script's own limit, at which it stops its workers and prints their logs.
 const LIMIT: Duration = Duration::from_secs(300);
+/// One for each library.
+const WORKERS: usize = 5;
 
 /// Runs a scenario of the script on a new cluster, and kills a node when it asks for that. Returns what failed.
 fn run_scenario(scenario: &str, nodes: usize, flags: &[&str]) -> String {
@@ -18,7 +20,10 @@ fn run_scenario(scenario: &str, nodes: usize, flags: &[&str]) -> String {
             return failed;
         }
     };
+    // Each worker takes a node's CPU time. A leader that gets none is deposed, and its clients may get UNCERTAIN.
+    let mut permits = Permit::acquire(WORKERS + nodes);
     let mut cluster = Cluster::start(nodes, &[&["--maxmemory", "64mb"], flags].concat());
+    permits.truncate(WORKERS);
     // Three nodes enter single-partition mode, as they would at the first job. The clients then use a follower.
     cluster[0].connect().and_then(|mut client| client.words("SINTER a b c")).expect("a node");
     let entry = (cluster.foremost_leader() + 1) % nodes;
