@@ -220,7 +220,7 @@ impl<'a> Attempt<'a> {
                 partition = self.until_leaderless(steps) => Err(AbortReason::HeldUp(partition)),
             }
         });
-        if !may_hold_locks {
+        if !may_hold_locks || planted(Bug::LocksAwaitLeader) {
             return delivery.await;
         }
         let wait = self.patience.wait_for(steps.iter().map(|step| step.batch.bytes.len()).sum());
