@@ -309,7 +309,16 @@ impl Maintenance {
             // examined again in the next round.
             let part = (2 * wanted / self.partitions.len().max(1)).max(1);
             let mut survey = EvictionCandidates::default();
-            for (index, partition) in self.partitions.iter().enumerate().filter(|(index, _)| short.concerns(*index)) {
+            if let Shortage::Peer(peer) = short
+                && !urgent
+                && policy == self.policy()
+            {
+                survey.elsewhere(peer.oldest_elsewhere(now_ns).map(Rank::Access));
+            }
+            // The other leaders' items come first, since they limit how many of this node's are worth a look.
+            let concerned = self.partitions.iter().enumerate().filter(|(index, _)| short.concerns(*index));
+            let (led, others): (SmallVec<_, 16>, SmallVec<_, 16>) = concerned.partition(|it| evicts_here(it.1.role()));
+            for (index, partition) in others.into_iter().chain(led) {
                 if self.is_busy(index) {
                     pending = true;
                     survey.elsewhere(self.in_flight[index].next(now_ns));
@@ -324,12 +333,6 @@ impl Maintenance {
                 } else if !urgent {
                     survey.elsewhere(first_rank(&mut state, lot, policy));
                 }
-            }
-            if let Shortage::Peer(peer) = short
-                && !urgent
-                && policy == self.policy()
-            {
-                survey.elsewhere(peer.oldest_elsewhere(now_ns).map(Rank::Access));
             }
             let portion = self.portion_of(wanted, short).max(EVICTED_MIN_BYTES);
             let Some(turns) = survey.turns(wanted, portion, ORDER_SLACK_MS) else { return EvictionProgress::Pending };
@@ -459,7 +462,7 @@ fn average_bytes(state: &PartitionState, lot: EvictionGroup) -> usize {
 }
 
 /// Adds the items that a partition evicts first to the survey: enough to free `wanted` bytes, but no more than are
-/// evicted in one step.
+/// evicted in one step, and only the first of those whose turn cannot have come.
 fn add_candidates(
     survey: &mut EvictionCandidates,
     index: usize,
@@ -468,7 +471,7 @@ fn add_candidates(
     policy: EvictionPolicy,
     wanted: usize,
 ) {
-    let items_max = slice_items(state.role);
+    let (items_max, end) = (slice_items(state.role), survey.end(ORDER_SLACK_MS));
     let (mut items, mut bytes) = (0, 0);
     state.keyspace.victims_of(lot, &mut |victim| {
         let rank = Rank::of(policy, victim.last_access, victim.deadline);
@@ -479,7 +482,7 @@ fn add_candidates(
         let frees = victim.bytes;
         survey.candidate(index, rank, frees);
         (items, bytes) = (items + 1, bytes + frees);
-        true
+        end.is_none_or(|end| rank <= end)
     });
 }
 

@@ -123,13 +123,18 @@ impl EvictionCandidates {
         self.elsewhere = [self.elsewhere, rank].into_iter().flatten().min();
     }
 
+    /// The rank behind which no item can be chosen, as far as is known.
+    pub(crate) fn end(&self, slack_ms: u64) -> Option<Rank> {
+        [self.elsewhere.map(|rank| rank.after_ms(slack_ms)), self.rest].into_iter().flatten().min()
+    }
+
     /// Chooses what to evict to free `bytes`, in order over all partitions. Returns `None` if items elsewhere go first,
     /// and an empty list if there are no candidates.
     ///
     /// The order between items here and elsewhere is known only to within `slack_ms`. Of the items in that range no
     /// more than `portion` bytes are evicted, since all nodes free memory at the same time for the one that needs it.
     pub(crate) fn turns(mut self, bytes: usize, portion: usize, slack_ms: u64) -> Option<Vec<EvictionBatch>> {
-        let end = [self.elsewhere.map(|rank| rank.after_ms(slack_ms)), self.rest].into_iter().flatten().min();
+        let end = self.end(slack_ms);
         self.first.sort_unstable();
         let (mut turns, mut freed): (Vec<EvictionBatch>, usize) = (Vec::new(), 0);
         for (rank, index, frees) in &self.first {
