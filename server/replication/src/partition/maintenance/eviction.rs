@@ -317,7 +317,8 @@ impl Maintenance {
             }
             // The other leaders' items come first, since they limit how many of this node's are worth a look.
             let concerned = self.partitions.iter().enumerate().filter(|(index, _)| short.concerns(*index));
-            let (led, others): (SmallVec<_, 16>, SmallVec<_, 16>) = concerned.partition(|it| evicts_here(it.1.role()));
+            let (led, others): (SmallVec<_, 16>, SmallVec<_, 16>) =
+                concerned.partition(|(_, partition)| partition.is_alone() || evicts_here(partition.role()));
             for (index, partition) in others.into_iter().chain(led) {
                 if self.is_busy(index) {
                     pending = true;
@@ -462,7 +463,7 @@ fn average_bytes(state: &PartitionState, lot: EvictionGroup) -> usize {
 }
 
 /// Adds the items that a partition evicts first to the survey: enough to free `wanted` bytes, but no more than are
-/// evicted in one step, and only the first of those whose turn cannot have come.
+/// evicted in one step. It stops after the first item that ranks behind [`EvictionCandidates::end`].
 fn add_candidates(
     survey: &mut EvictionCandidates,
     index: usize,
