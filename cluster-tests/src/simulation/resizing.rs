@@ -107,7 +107,7 @@ async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
             && cluster.running().len() == size
             && state.partitions.iter().all(is_placed)
             && state.plan.as_ref().is_some_and(has_layout)
-            && next_plan(&state, false).is_none()
+            && next_plan(&state, size <= state.replicas()).is_none()
         {
             return None;
         }

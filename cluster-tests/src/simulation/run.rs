@@ -167,7 +167,7 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> (boo
         cluster.add_machine(shape.clock());
         sleep(ms(below(200))).await;
     }
-    if shape.has(Feature::Sharded) {
+    if shape.has(Feature::Sharded) && !shape.factors.has_any(&[Fault::Resize]) {
         operator::keep_spread(cluster).await;
     }
     if shape.has(Feature::OneReplica) {

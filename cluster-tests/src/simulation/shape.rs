@@ -8,6 +8,7 @@ use super::node::NodeSettings;
 use super::runtime::MachineClock;
 use super::swarm::{Factors, Feature};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::layout::SHARDED_RANGES;
 use larder_keyspace::EvictionPolicy;
 
 /// Memory limit of each node in runs that have one: a fixed part, and a part for each partition, whose log needs it.
@@ -80,7 +81,13 @@ impl Shape {
 
     pub fn node_settings(&self) -> NodeSettings {
         let (migrates, is_limited) = (self.has(Feature::Migrations), self.has(Feature::MemoryLimit));
-        let partitions = usize::from(self.partitions) + if migrates { 12 } else { 0 };
+        // One partition splits as soon as a fourth node joins.
+        let ranges = if self.partitions == 1 && self.level() >= FeatureLevel::ONE_PARTITION {
+            SHARDED_RANGES
+        } else {
+            self.partitions
+        };
+        let partitions = usize::from(ranges) + if migrates { 12 } else { 0 };
         NodeSettings {
             level: self.level(),
             memory_bytes: match is_limited {
@@ -157,8 +164,8 @@ fn draw_size(factors: Factors) -> (usize, u16) {
             (1 + below(5), 1 + below(3))
         }
         // Partitions split with the nodes, and each costs CPU time.
-        () if factors.has(Feature::Migrations) => (3 + below(2) + below(2) * below(3), 2 + below(2)),
-        () if is_sharded => (3 + below(5), 2 + below(3)),
+        () if factors.has(Feature::Migrations) => (3 + below(2) + below(2) * below(3), 1 + below(3)),
+        () if is_sharded => (3 + below(5), 1 + below(4)),
         () => (3 + below(2), 1 + below(3)),
     };
     // Three nodes must stay after a drain.

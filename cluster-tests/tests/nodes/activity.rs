@@ -57,13 +57,13 @@ fn every_node_shows_the_workload_and_events_of_all_through_a_failover() {
     let mut cluster = Cluster::start(3, &[]);
     work(&cluster[1]);
     let (text, _) = wait_until("status has the totals", LIMIT, || match larder(&cluster[0], &["status"]) {
-        (_, text) if !text.starts_with("healthy: 3 of 3 nodes up, 12 of 12 partitions served\n") => Err(text),
+        (_, text) if !text.starts_with("healthy: 3 of 3 nodes up, 1 of 1 partitions served\n") => Err(text),
         (Some(0), text) if text.contains("\nkeys 60, memory ") && text.contains(", hit ratio 75.0 %\n") => Ok(text),
         (_, text) => Err(text),
     });
     assert!(!text.contains("epoch") && larder(&cluster[0], &["status", "--verbose"]).1.contains("\nepoch "));
     let json: Value = serde_json::from_str(&larder(&cluster[0], &["status", "--json"]).1).unwrap();
-    assert!(json["epoch"].is_u64() && json["level"].is_u64() && json["nodes"][0]["copies"] == 12, "{json}");
+    assert!(json["epoch"].is_u64() && json["level"].is_u64() && json["nodes"][0]["copies"] == 1, "{json}");
     assert!(json["health"]["state"].is_string() && json["totals"]["keys"] == 60, "{json}");
 
     let is_complete = |shown: &Value| {
@@ -91,8 +91,8 @@ fn every_node_shows_the_workload_and_events_of_all_through_a_failover() {
     cluster[dead].kill();
     wait_until("status shows the dead node", LIMIT, || {
         let (code, text) = larder(&cluster[survivor], &["status"]);
-        let is_shown = text.starts_with("degraded: 2 of 3 nodes up, 12 of 12 partitions served\nkeys 60, ")
-            && text.contains(&format!(" unreachable {address} - - - - 0 12\n"));
+        let is_shown = text.starts_with("degraded: 2 of 3 nodes up, 1 of 1 partitions served\nkeys 60, ")
+            && text.contains(&format!(" unreachable {address} - - - - 0 1\n"));
         if code == Some(4) && is_shown { Ok(()) } else { Err(text) }
     });
     let has_failover = |all: &Value| count(all, "failover", &address) > 0 && count(all, "unreachable", &address) > 0;

@@ -58,7 +58,7 @@ fn a_replica_that_cannot_be_checked_fails_the_check() {
     assert_eq!(say(client, "LARDER CHECK 0 FIX"), "ERR syntax error");
     drop(cluster);
 
-    cluster = Cluster::start(3, &[]);
+    cluster = Cluster::start(3, &["--keys", "spread"]);
     cluster[2].kill();
     wait_until("all partitions have leaders again", Duration::from_secs(60), || {
         let status = say(&mut cluster[0].connect().unwrap(), "LARDER STATUS");

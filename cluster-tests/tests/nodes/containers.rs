@@ -125,7 +125,7 @@ fn writes_are_refused_near_the_limit_of_a_container_and_nothing_is_evicted() {
         others[0].ask("LARDER CORDON 1");
         let status: serde_json::Value = serde_json::from_str(&others[0].ask("LARDER STATUS JSON").text()).unwrap();
         let nodes = status["nodes"].as_array().unwrap();
-        let has_all = nodes.iter().all(|node| node["copies"] == 12) && status["moves"] == serde_json::json!([]);
+        let has_all = nodes.iter().all(|node| node["copies"] == 1) && status["moves"] == serde_json::json!([]);
         if nodes.len() == 3 && has_all && nodes[0]["leads"] == 0 { Ok(()) } else { Err(status.to_string()) }
     });
     assert_full(&confined, &mut others[0].connect().unwrap());

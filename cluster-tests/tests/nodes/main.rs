@@ -52,6 +52,7 @@ mod min_replicas;
 mod mirror;
 mod mirror_status;
 mod mirror_targets;
+mod one_partition;
 mod one_replica;
 mod one_server;
 mod panics;

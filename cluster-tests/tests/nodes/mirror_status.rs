@@ -52,7 +52,7 @@ fn reports_are_bounded_and_private_and_work_during_a_pause() {
     let report = format!("LARDER MIRROR REPORT e\"u eu:1 600000 7 2 precious\x1b[31m{}", "é".repeat(9000));
     assert_eq!(client.say(&report), "OK");
     let status = client.say("LARDER STATUS");
-    assert!(status.contains("12 of 12 partitions served"), "the node was ready: {status}");
+    assert!(status.contains("1 of 1 partitions served"), "the node was ready: {status}");
     let parts = ["healthy: ", "minutes, pending keys 7", "needs attention: precious [31m", "has refused 2 of"];
     let status = until_status(&mut client, &parts);
     assert!(status.len() < 4000, "{status}");

@@ -63,7 +63,7 @@ fn three_nodes_serve_any_key_at_any_node() {
         if leaders.len() == 3 { Ok(ranges) } else { Err(format!("{ranges:?}")) }
     });
     assert_eq!(ranges.iter().map(|range| u32::from(range.end - range.start) + 1).sum::<u32>(), 16_384);
-    assert_eq!(replicas_held(&cluster, 0), [12, 12, 12], "three replicas each");
+    assert_eq!(replicas_held(&cluster, 0), [1, 1, 1], "three replicas each");
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn solo_grows_to_three_nodes_while_clients_work() {
     }
     let (_, took) = wait_until("every partition has three replicas", MOVE_LIMIT, || {
         let replicas = replicas_held(&cluster, 0);
-        if replicas == [12, 12, 12] { Ok(()) } else { Err(format!("{replicas:?}")) }
+        if replicas == [1, 1, 1] { Ok(()) } else { Err(format!("{replicas:?}")) }
     });
     eprintln!("replicated three times, {took:?} after the third node was ready");
     let killed = Instant::now();

@@ -141,7 +141,7 @@ fn the_survivor_of_two_goes_on_complete() {
     let added = cluster.add();
     cluster[added].wait_ready(LIMIT);
     wait_until("two replicas of every partition", LIMIT, || match replicas_held(&cluster, survivor) {
-        replicas if replicas == [12, 12] => Ok(()),
+        replicas if replicas == [1, 1] => Ok(()),
         replicas => Err(format!("{replicas:?}")),
     });
     all_are_there(cluster[added].address(), &answered);

@@ -1,6 +1,6 @@
 //! Scripts and functions on several nodes, while these are killed, restarted and joined.
 
-use cluster_tests::process::{Client, Cluster, Load, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, SWITCHING, Value, wait_until};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -96,7 +96,7 @@ fn a_script_takes_effect_wholly_or_not_at_all() {
 fn a_script_merges_the_keys_only_when_it_leaves_its_slot() {
     const LEAVES: &[u8] = b"redis.call('RPUSH', KEYS[1], 'script') return redis.call('INCR', 'elsewhere')";
     for nodes in [1, 3] {
-        let mut cluster = Cluster::start(nodes, &["--appendonly", "yes"]);
+        let mut cluster = Cluster::start(nodes, &[SWITCHING, "--appendonly", "yes"]);
         let mut client = cluster[nodes - 1].connect().unwrap();
         for number in 0..50 {
             let count = eval(&mut client, "return redis.call('INCR', KEYS[1])", &["1", &format!("limit{number}")]);
@@ -122,7 +122,7 @@ fn a_script_merges_the_keys_only_when_it_leaves_its_slot() {
 #[test]
 fn a_long_pipeline_of_scripts_merges_a_small_cluster_unless_that_is_forbidden() {
     for (keys, merges) in [("auto", true), ("spread", false)] {
-        let cluster = Cluster::start(2, &["--keys", keys]);
+        let cluster = Cluster::start(2, &[SWITCHING, "--keys", keys]);
         let mut client = cluster[0].connect().unwrap();
         for number in 0..100 {
             let key = format!("limit{}", number % 20);

@@ -173,6 +173,8 @@ impl FeatureLevel {
     pub const GUARDED_PORTS: Self = Self(6);
     /// A partition records the key map under which it gets saved keys back.
     pub const RECORDED_RESTORES: Self = Self(6);
+    /// A key map may put all keys into one partition, and cluster clients are shown slot ranges of their own.
+    pub const ONE_PARTITION: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

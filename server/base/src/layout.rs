@@ -9,6 +9,8 @@ use std::ops::Range;
 
 /// How many partitions a cluster may add to those that it was founded with.
 pub const ADDED_PARTITIONS_MAX: u16 = 256;
+/// The equal ranges into which a cluster of one partition splits (decision 0071).
+pub const SHARDED_RANGES: u16 = 12;
 pub const RULES_MAX: usize = 256;
 pub const PATTERN_BYTES_MAX: usize = 200;
 
@@ -55,6 +57,18 @@ impl SlotMap {
     /// The partitions that have slots.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         (0..self.initial).map(PartitionId).chain(self.splits.iter().map(|(_, partition)| *partition))
+    }
+
+    /// The number of ranges.
+    pub fn count(&self) -> usize {
+        usize::from(self.initial) + self.splits.len()
+    }
+
+    /// Gives the upper half of the last of the widest ranges to `new`.
+    pub fn split_widest(&mut self, new: PartitionId) {
+        if let Some((_, widest)) = self.ranges().into_iter().max_by_key(|(range, _)| range.len()) {
+            self.split(widest, new);
+        }
     }
 
     /// Gives the upper half of a partition's range to `new`. Does nothing if the range has only one slot.
@@ -189,7 +203,7 @@ fn longest_prefix<'a, T>(mut rules: &'a [(Pattern, T)], mut tag: &[u8]) -> Optio
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     pub slots: SlotMap,
-    /// Sorted by pattern. Their partitions have no slots.
+    /// Sorted by pattern. Their partitions have no slots, except the first, if a split has left groups there.
     pub rules: Vec<(Pattern, PartitionId)>,
 }
 
@@ -204,6 +218,12 @@ impl Layout {
         self.rules.is_empty() && self.slots.splits.is_empty()
     }
 
+    /// Whether all keys belong in the first partition.
+    #[inline]
+    pub fn has_one_partition(&self) -> bool {
+        self.slots.initial == 1 && self.is_initial()
+    }
+
     /// Whether its lists are sorted, and its numbers within their limits.
     pub fn is_valid(&self) -> bool {
         let SlotMap { initial, splits } = &self.slots;
@@ -212,7 +232,7 @@ impl Layout {
             && splits.is_sorted_by(|one, next| one.0 < next.0)
             && splits.iter().all(|(first, id)| *first < SLOTS && is_added(id))
             && self.rules.is_sorted_by(|one, next| one.0 < next.0)
-            && self.rules.iter().all(|(_, id)| is_added(id))
+            && self.rules.iter().all(|(_, id)| is_added(id) || id.0 == 0)
     }
 
     /// The partition for the hashed part of a key, which has this slot.
@@ -224,6 +244,26 @@ impl Layout {
     /// The partitions that may have keys, some of them repeatedly.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.slots.partitions().chain(self.rules.iter().map(|(_, partition)| *partition))
+    }
+
+    /// Whether a rule puts keys into a partition.
+    pub fn has_rule_for(&self, partition: PartitionId) -> bool {
+        self.rules.iter().any(|(_, other)| *other == partition)
+    }
+
+    /// The next layout on the way to `goal`. A range that splits into several gives up one at a time, from its end. So
+    /// a step has one target, and only the hash tags of that part are divided meanwhile.
+    #[must_use]
+    pub fn stage_towards(&self, goal: &Self) -> Self {
+        let mut next = goal.clone();
+        if self.slots.splits.iter().all(|split| goal.slots.splits.contains(split)) {
+            let source = |first: &Slot| self.slots.partition_of(*first);
+            let is_followed = |first: &Slot| {
+                goal.slots.splits.iter().any(|(later, _)| later > first && source(later) == source(first))
+            };
+            next.slots.splits.retain(|split| self.slots.splits.contains(split) || !is_followed(&split.0));
+        }
+        next
     }
 
     /// The pairs of source and target between which keys may have to move to reach the layout `next`.
@@ -265,6 +305,23 @@ mod tests {
         ] {
             assert!(Pattern::parse(text.as_bytes()).is_err_and(|error| error.contains(reason)), "{text}");
         }
+    }
+
+    #[test]
+    fn stages_move_each_slot_once_and_one_range_at_a_time() {
+        let (mut layout, mut goal) = (Layout::initial(1), Layout::initial(1));
+        [(4096, 3), (8192, 2), (12288, 1)]
+            .into_iter()
+            .for_each(|(first, id)| goal.slots.split_at(first, PartitionId(id)));
+        goal.rules.push((Pattern::prefix(b"queue:"), PartitionId(0)));
+        for target in [1, 2, 3].map(PartitionId) {
+            let next = layout.stage_towards(&goal);
+            assert_eq!(next.slots.range_of(target), goal.slots.range_of(target));
+            assert_eq!(layout.transfers_to(&next), [(PartitionId(0), target)].into());
+            layout = next;
+        }
+        assert_eq!(layout, goal);
+        assert_eq!(layout.stage_towards(&Layout::initial(1)), Layout::initial(1));
     }
 
     #[test]

@@ -25,6 +25,7 @@ pub mod search_catalog;
 pub mod search_memory;
 pub mod shards;
 pub mod shared_map;
+pub mod slot_set;
 pub mod text;
 pub mod topology;
 pub mod users;

@@ -46,9 +46,13 @@ impl Endpoint {
 pub struct Shards {
     /// Grows with each change. It is 0 until the first masters have been chosen.
     pub version: u64,
-    /// By partition: the node that is its master and its leader while all is well.
+    /// The *shown ranges*, each with its number. No split or merge of partitions changes them. If `None`, they are the
+    /// ranges of the partitions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ranges: Option<SlotMap>,
+    /// By shown range: the node that is its master while all is well.
     pub homes: Vec<NodeNo>,
-    /// By partition: the cluster port of its home, or a substitute.
+    /// By shown range: the cluster port of its home, or a substitute.
     pub masters: Vec<Endpoint>,
     /// The endpoints that are shown as replicas, each with its master.
     pub replicas: Vec<(Endpoint, Endpoint)>,
@@ -64,6 +68,22 @@ impl Shards {
     /// The master of `endpoint`, if that is shown as a replica.
     pub fn master_above(&self, endpoint: Endpoint) -> Option<Endpoint> {
         self.replicas.iter().find(|(replica, _)| *replica == endpoint).map(|(_, master)| *master)
+    }
+
+    /// The number of the shown range with a partition's first slot, among the partitions' `slots`.
+    pub fn range_of(&self, partition: PartitionId, slots: &SlotMap) -> Option<usize> {
+        match &self.ranges {
+            None => Some(partition.index()),
+            Some(ranges) => Some(ranges.partition_of(slots.range_of(partition)?.start).index()),
+        }
+    }
+
+    /// The master of all slots of a partition, if they have the same one.
+    pub fn sole_master(&self, partition: PartitionId, slots: &SlotMap) -> Option<Endpoint> {
+        let first = *self.masters.get(self.range_of(partition, slots)?)?;
+        let Some((ranges, own)) = self.ranges.as_ref().zip(slots.range_of(partition)) else { return Some(first) };
+        let mut within = ranges.ranges().into_iter().filter(|(range, _)| own.contains(&range.start));
+        within.all(|(_, number)| self.masters.get(number.index()) == Some(&first)).then_some(first)
     }
 
     pub fn has_master_on(&self, no: NodeNo) -> bool {
@@ -100,24 +120,34 @@ impl Topology {
         if endpoint.is_replica_port { node.replica.as_ref() } else { Some(&node.cluster) }
     }
 
+    /// The shown ranges. Their numbers are positions in [`Shards::masters`].
     #[inline]
-    pub fn master(&self, partition: PartitionId) -> Endpoint {
-        self.shards.masters.get(partition.index()).copied().unwrap_or(Endpoint::cluster_port(self.me))
+    pub fn shown(&self) -> &SlotMap {
+        self.shards.ranges.as_ref().unwrap_or(&self.slots)
+    }
+
+    #[inline]
+    fn master(&self, range: usize) -> Endpoint {
+        self.shards.masters.get(range).copied().unwrap_or(Endpoint::cluster_port(self.me))
     }
 
     #[inline]
     pub fn master_of_slot(&self, slot: u16) -> Endpoint {
-        self.master(self.partition_of(slot))
+        self.master(self.shown().partition_of(slot).index())
     }
 
-    /// Shows the leader as the master of each partition that has no master, or one that `is_lost`.
+    /// Shows the leader as the master of each range that has no master, or one that `is_lost`.
     pub fn complete_masters(&mut self, is_lost: &dyn Fn(NodeNo) -> bool) {
         let is_usable = |master: &Endpoint| self.address_of(*master).is_some() && !is_lost(master.node);
-        let master = |partition: usize| {
-            let committed = self.shards.masters.get(partition).copied().filter(is_usable);
-            committed.unwrap_or_else(|| Endpoint::cluster_port(self.master_by_leader(partition)))
+        let ranges = self.shards.ranges.as_ref();
+        let master = |range: usize| {
+            self.shards.masters.get(range).copied().filter(is_usable).unwrap_or_else(|| {
+                let slots = ranges.and_then(|ranges| ranges.range_of(PartitionId(range as u16)));
+                let partition = slots.map_or(range, |slots| self.partition_of(slots.start).index());
+                Endpoint::cluster_port(self.master_by_leader(partition))
+            })
         };
-        let masters: Vec<Endpoint> = (0..self.owners.len()).map(master).collect();
+        let masters: Vec<Endpoint> = (0..ranges.map_or(self.owners.len(), SlotMap::count)).map(master).collect();
         self.shards.replicas.retain(|(replica, _)| !masters.contains(replica));
         self.shards.masters = masters;
     }
@@ -138,9 +168,9 @@ impl Topology {
     /// Takes over the history of the topology that this one replaces at boot time `now_ns`.
     pub fn succeed(&mut self, earlier: &Self, now_ns: u64) {
         self.former.clone_from(&earlier.former);
-        if (&self.slots, &self.shards.masters) != (&earlier.slots, &earlier.shards.masters) {
+        if (self.shown(), &self.shards.masters) != (earlier.shown(), &earlier.shards.masters) {
             self.former.retain(|former| now_ns < former.until_ns + HISTORY_NS);
-            let (slots, masters) = (earlier.slots.clone(), earlier.shards.masters.clone());
+            let (slots, masters) = (earlier.shown().clone(), earlier.shards.masters.clone());
             self.former.push(FormerMasters { until_ns: now_ns, slots, masters });
         }
     }
@@ -171,10 +201,22 @@ impl Topology {
         (master != here && (planted(Bug::FormerMasterRedirects) || !serves_former())).then_some(master)
     }
 
-    /// Whether the keys of a partition count as those of `here`: for DBSIZE, notifications and the like. A replica has
-    /// those of its master.
+    /// Whether `here` has a slot. A replica has those of its master.
+    pub fn has_slot(&self, here: Endpoint, slot: u16) -> bool {
+        self.master_of_slot(slot) == self.shards.master_above(here).unwrap_or(here)
+    }
+
+    /// Whether `here` was the master of a slot less than `age_ns` before boot time `now_ns`.
+    pub fn had_slot(&self, here: Endpoint, slot: u16, age_ns: u64, now_ns: u64) -> bool {
+        self.recent(age_ns, now_ns).iter().any(|former| former.of_slot(slot) == Some(here))
+    }
+
+    /// Whether `here` counts the keys of a partition, for DBSIZE and INFO. Exactly one master does: that of its first
+    /// slot.
     pub fn answers_for(&self, here: Endpoint, partition: PartitionId) -> bool {
-        self.master(partition) == self.shards.master_above(here).unwrap_or(here)
+        let range = self.shards.range_of(partition, &self.slots);
+        let range = range.unwrap_or_else(|| partition.index() % self.shown().count());
+        self.master(range) == self.shards.master_above(here).unwrap_or(here)
     }
 
     /// Whether `here` takes no writes: it is a replica, and serves no slots as their former master either.
@@ -185,6 +227,7 @@ impl Topology {
     }
 
     /// Whether `here` was the master of a partition, or of its slots, less than `age_ns` before boot time `now_ns`.
+    /// Only for a cluster without shown ranges of its own.
     pub fn was_master(&self, here: Endpoint, partition: PartitionId, age_ns: u64, now_ns: u64) -> bool {
         let first = || self.slots.range_of(partition).map(|slots| slots.start);
         self.recent(age_ns, now_ns).iter().any(|former| {
@@ -277,6 +320,27 @@ mod tests {
         assert_eq!([0, 1, 2].map(|id| was_master(id, HISTORY_NS - 1)), [true, false, true]);
         assert!(!was_master(0, HISTORY_NS));
         assert_eq!([0, 1].map(|ns| split.has_just_resigned(NodeNo(1), 1, CHANGE_NS + ns)), [true, false]);
+    }
+
+    #[test]
+    fn a_split_of_the_partitions_moves_no_shown_slot() {
+        let mut single = topology(&[3]);
+        (single.shards.ranges, single.shards.masters) = (Some(SlotMap::new(3)), [1, 2, 3].map(at).into());
+        let mut split = single.clone();
+        split.slots.split_at(PartitionId(2).first_slot(3), PartitionId(1));
+        split.owners.extend([single.owners[0].clone(), single.owners[0].clone()]);
+        split.complete_masters(&|_| false);
+        split.succeed(&single, CHANGE_NS);
+        assert_eq!(
+            ([0, 8000, 16383].map(|slot| split.master_of_slot(slot)), split.former.len()),
+            ([1, 2, 3].map(at), 0)
+        );
+        assert_eq!(
+            [0, 1, 2].map(|id| split.shards.sole_master(PartitionId(id), &split.slots)),
+            [None, Some(at(3)), None]
+        );
+        let counting = |id| (1..=3).filter(|no| split.answers_for(at(*no), PartitionId(id))).count();
+        assert_eq!([0, 1, 2].map(counting), [1; 3]);
     }
 
     #[test]

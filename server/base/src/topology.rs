@@ -115,7 +115,7 @@ pub struct Topology {
     pub slots: SlotMap,
     /// Whether the first partition has the keys of all slots.
     pub is_single_log: bool,
-    /// What cluster clients are shown. Every partition has a master here.
+    /// What cluster clients are shown. Every shown range has a master here.
     pub shards: Shards,
     /// The masters of the last minute, the oldest first.
     pub former: Vec<FormerMasters>,

@@ -8,7 +8,7 @@ use larder_base::map_epoch::KeyPlan;
 use larder_base::topology::{HostPort, NodeState};
 use larder_config::setting;
 use larder_engine::node::plan::{Change, Plan, PlannedNode};
-use larder_metadata::{MetadataState, NodeRecord};
+use larder_metadata::{MetadataCommand, MetadataState, NodeRecord};
 use larder_replication::raft::REPAIR_RATE_FACTOR;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,10 +34,13 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
     let mut coming: BTreeMap<NodeNo, IncomingBytes> = BTreeMap::new();
     let mut unevictable_then: BTreeMap<NodeNo, u64> = BTreeMap::new();
     let replicas_then = then.replicas().min(then.hosts().len());
-    for (index, (record, target)) in state.partitions.iter().zip(&targets).enumerate() {
-        let spreads = state.keys.is_bound() && !then.keys.is_bound() && index < state.initial_partitions().into();
+    let (is_sharding, slots) = (state.is_single_partition() && !then.is_single_partition(), then.planned_slots());
+    for (index, target) in targets.iter().enumerate() {
+        // The keys of a range that is split off come from the first partition.
+        let spreads = is_sharding && slots.range_of(PartitionId(index as u16)).is_some();
+        let Some(record) = state.partitions.get(if spreads { 0 } else { index }) else { continue };
         let [bytes, unevictable] = [partition_bytes, unevictable_bytes].map(|size| match spreads {
-            true => size(stats, PartitionId(0)) / u64::from(state.initial_partitions()),
+            true => size(stats, PartitionId(0)) / slots.count() as u64,
             false => size(stats, PartitionId(index as u16)),
         });
         target.iter().for_each(|no| *unevictable_then.entry(*no).or_default() += unevictable);
@@ -69,9 +72,12 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
         node.budget_bytes = budget_bytes;
     }
     nodes.retain(|_, node| node.replicas != node.replicas_then);
+    for (no, node) in &mut nodes {
+        node.replicas = state.partitions.iter().filter(|record| record.target.contains(no)).count();
+    }
     let is_too_small = newcomer.is_some_and(|(no, _)| !has_share_after_splits(&then, no))
         && nodes.is_empty()
-        && !then.keys.is_bound()
+        && !then.is_single_partition()
         && state.hosts().len() >= state.replicas();
     plan.has_memory = !is_too_small && nodes.values().all(PlannedNode::has_memory);
     plan.notes = notes(state, &then, stats, &nodes, newcomer.map(|(no, _)| no));
@@ -114,13 +120,17 @@ fn state_after(
     }
     if has_outgrown_one_partition(&then) && !then.stays_single_partition() {
         then.keys = KeyPlan::default();
+        if then.is_single_partition() {
+            next_plan(&then, false).into_iter().for_each(|plan| _ = then.apply(MetadataCommand::PlanLayout(plan)));
+        }
     }
     Ok((then, newcomer))
 }
 
 /// Whether keys will migrate between partitions, besides the moves of replicas.
-fn changes_layout(then: &MetadataState) -> bool {
-    !then.keys.is_bound() && next_plan(then, false).is_some()
+fn changes_layout(state: &MetadataState, then: &MetadataState) -> bool {
+    let merges = !then.uses_switch() && !has_outgrown_one_partition(then) && !then.keys.stay_spread;
+    then.plan != state.plan || !then.is_single_partition() && (merges || next_plan(then, false).is_some())
 }
 
 /// Whether the layout will change, and a node's share of the replicas is then at least one.
@@ -256,10 +266,10 @@ fn notes(
             "writes get NOREPLICAS then: min-replicas-to-write is {wanted}, and the number of followers is {followers}"
         ));
     }
-    if changes_layout(then) {
+    if changes_layout(state, then) {
         notes.push("partitions also split or merge, so keys migrate besides these moves".to_owned());
     }
-    if then.keys.is_bound() && newcomer.is_some() && nodes.is_empty() {
+    if then.is_single_partition() && newcomer.is_some() && nodes.is_empty() {
         notes.push("keys are together, so a further node holds none: see larder keys spread".to_owned());
     }
     if state.partitions.iter().any(|record| record.planned.is_some()) {
@@ -271,12 +281,16 @@ fn notes(
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use larder_metadata::{MetadataCommand, Settings};
+    use larder_metadata::Settings;
 
     /// `count` nodes with a limit of 1000 bytes; each of the 12 partitions has 100 bytes.
     pub fn cluster(count: u32) -> (MetadataState, AllStats) {
+        born_with(12, count)
+    }
+
+    fn born_with(partitions: u16, count: u32) -> (MetadataState, AllStats) {
         let mut state = MetadataState::default();
-        let settings = Settings { partitions: 12, replicas: 3, hash_seed: [1; 16] };
+        let settings = Settings { partitions, replicas: 3, hash_seed: [1; 16] };
         state.apply(MetadataCommand::CreateCluster { id: [9; 20], settings }).unwrap();
         for no in 1..=count {
             state.nodes.insert(NodeNo(no), record(NodeNo(no), 1000, None));
@@ -336,6 +350,18 @@ pub(crate) mod tests {
         assert_eq!((plan.replicas, plan.bytes, plan.has_memory), (9, 900, true));
         let new = plan.nodes.iter().find(|node| node.client == "new").unwrap();
         assert_eq!((new.replicas, new.replicas_then, new.used_bytes_then), (0, 9, 900));
+    }
+
+    #[test]
+    fn a_fourth_node_gets_its_share_of_the_only_partition() {
+        let (mut state, mut stats) = born_with(1, 3);
+        state.level = larder_base::feature_level::FeatureLevel::NEWEST;
+        stats.values_mut().for_each(|one| (one.used_bytes, one.held) = (1200, [(0, 1200)].into()));
+        let plan = plan(&state, &stats, &Change::Join { memory_bytes: None, zone: None }, None).unwrap();
+        assert_eq!((plan.bytes, plan.has_memory), (900, true));
+        let nodes = Vec::from_iter(plan.nodes.iter().map(|it| (it.replicas, it.replicas_then, it.used_bytes_then)));
+        assert_eq!(nodes, [(1, 9, 900), (1, 9, 900), (1, 9, 900), (0, 9, 900)]);
+        assert!(plan.notes.iter().any(|note| note.contains("keys migrate")), "{plan}");
     }
 
     #[test]

@@ -96,7 +96,7 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// How long a node has left a probe unanswered.
     fn unanswered_for_ns(&self, no: NodeNo) -> u64;
 
-    /// By partition, the node that cluster clients see as its master.
+    /// By shown range, the node that cluster clients see as its master.
     fn shown_masters(&self) -> Vec<NodeNo>;
 
     /// Whether some node may still redirect clients to this one.
@@ -227,7 +227,7 @@ pub(crate) fn wanted_targets(state: &MetadataState) -> Option<Vec<Vec<NodeNo>>> 
     let settings = &cluster.settings;
     let replicas = usize::from(settings.replicas);
     let mut targets = (!up.is_empty()).then(|| Sizes::of(state).place(&up, replicas, &previous))?;
-    if state.keys.is_bound() {
+    if state.is_single_partition() {
         // Co-locate all partitions with the first one. Nothing moves as long as its nodes stay.
         let stay = previous[0].iter().copied().filter(|no| up.iter().any(|node| node.no == *no));
         let mut all = Vec::new();
@@ -369,7 +369,8 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         None => return Err("the partition has no leader".into()),
     };
     // The replica that leads next, if the leader has to be replaced: preferably one that can do so now.
-    let is_master = |no| state.shards.masters.get(id.index()).is_some_and(|master| master.node == no);
+    let master = state.shards.sole_master(id, &state.planned_slots());
+    let is_master = |no| master.is_some_and(|master| master.node == no);
     let heir = |replicas: &BTreeSet<ReplicaId>| {
         replicas
             .iter()

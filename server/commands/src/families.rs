@@ -95,6 +95,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &expire::RELEASE_TTLS,
     &expire::STEP_BACK,
     &migration::BEGIN_RESTORE,
+    &generic::flush::FLUSH_SLOTS,
 ];
 
 #[cfg(test)]

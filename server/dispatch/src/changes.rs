@@ -139,7 +139,7 @@ impl Changes {
         let (known, initial) = (routes.partitions().len(), routes.partitions().initial().len());
         positions.resize(known.max(positions.len()), Position::default());
         // A log moves with its region, so its position stays valid in the other mode.
-        let is_merged = routes.is_single_partition();
+        let is_merged = routes.is_switched();
         let lists = (0..known).filter(|at| !is_merged || *at == 0 || *at >= initial).map(|at| {
             let (scope, regions) = match is_merged {
                 false => (Scope::OwnOnly, 1),

@@ -135,6 +135,13 @@ impl Drop for Recording {
     }
 }
 
+/// Runs `work` without recording its changes.
+pub fn unrecorded(work: impl FnOnce()) {
+    let was_recording = RECORDING.replace(false);
+    work();
+    RECORDING.set(was_recording);
+}
+
 /// To be called before a command that may write.
 #[inline]
 pub fn begin_command() {

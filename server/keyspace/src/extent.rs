@@ -8,10 +8,12 @@
 //! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no
 //! effect.
 
+use crate::key_map::Ownership;
 use crate::storage::sizes::RegionSizes;
 use crate::store::Region;
 use crate::transactions::Transactions;
 use crate::{HashSeed, Keyspace, reclaim};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::PartitionMapEpoch;
 
 /// Which keys a partition holds.
@@ -83,7 +85,7 @@ pub enum Scope {
     /// The keys of the partition's own slots. It may hold others, too.
     #[default]
     Own = 0,
-    /// Possibly keys of other partitions. Only the first partition qualifies, and only in single-partition mode.
+    /// Possibly keys of other partitions. Only a partition that [holds all](Keyspace::holds_all) qualifies.
     All = 1,
     /// Exactly the partition's own keys, because the command is sent to every partition.
     OwnOnly = 2,
@@ -99,6 +101,7 @@ impl Keyspace {
             others: Vec::new(),
             extent: Extent::Own,
             map_epoch: PartitionMapEpoch::default(),
+            is_born_alone: false,
             latest: 0,
             sizes: RegionSizes::default(),
             transactions: Transactions::default(),
@@ -130,11 +133,31 @@ impl Keyspace {
         self.map_epoch
     }
 
+    /// Records that the cluster was founded with this partition alone.
+    pub fn set_born_alone(&mut self) {
+        self.is_born_alone = true;
+    }
+
+    /// Whether all keys of the cluster are here.
+    #[inline]
+    pub fn holds_all(&self) -> bool {
+        match self.extent {
+            Extent::Own => self.transactions.ownership().map_or(self.is_born_alone, Ownership::owns_all),
+            extent => extent == Extent::All,
+        }
+    }
+
+    /// [`Keyspace::holds_all`] as all replicas judge it for an entry of this level.
+    #[inline]
+    pub fn holds_all_at(&self, level: FeatureLevel) -> bool {
+        self.extent == Extent::All || level >= FeatureLevel::ONE_PARTITION && self.holds_all()
+    }
+
     /// Whether this keyspace is responsible for all keys in `scope`, whether or not they exist.
     #[inline]
     pub fn serves(&self, scope: Scope) -> bool {
         match self.extent {
-            Extent::Own => scope != Scope::All,
+            Extent::Own => scope != Scope::All || self.holds_all(),
             Extent::All => scope != Scope::OwnOnly,
             Extent::Nothing | Extent::Closed | Extent::Returned => scope == Scope::Nothing,
         }

@@ -50,8 +50,8 @@ pub struct KeyMap {
     pub pins: BTreeMap<Vec<u8>, PartitionId>,
     /// For each partition, the version of the last change in which it took part.
     pub changed_at: BTreeMap<PartitionId, u64>,
-    /// Single-partition mode: all keys are in the first partition, whatever the layout (decision 0027). It is not
-    /// encoded, since partitions record the mode as their extent.
+    /// Whether commands may rely on all keys being in the first partition: the map [has one](Self::has_one_partition),
+    /// or the switch has merged them, whatever the layout (decision 0027). Only a node's view has it set.
     pub is_single: bool,
 }
 
@@ -122,6 +122,12 @@ impl KeyMap {
         self.migrations.is_empty() && self.pins.is_empty()
     }
 
+    /// Whether one partition has all slots, and no rule, pin or migration exists.
+    #[inline]
+    pub fn has_one_partition(&self) -> bool {
+        self.layout.has_one_partition() && self.is_settled()
+    }
+
     /// See [`KeyMap::scan_epoch`].
     pub fn is_moving_back(&self) -> bool {
         self.scan_epoch % 2 == 1
@@ -160,11 +166,14 @@ impl KeyMap {
         self.changed_at.keys().next_back().map_or(0, |last| last.0 + 1).max(self.layout.slots.initial)
     }
 
-    /// Whether a partition is one for affinity groups, and has no slots.
+    /// Whether a partition holds affinity groups. Only the first has slots besides.
     #[inline]
     pub fn holds_groups(&self, partition: PartitionId) -> bool {
         let has_slots = |layout: &Layout| layout.slots.splits.iter().any(|(_, other)| *other == partition);
-        partition.0 >= self.layout.slots.initial && !self.layouts().any(has_slots)
+        match partition.0 {
+            0 => self.layouts().any(|layout| layout.has_rule_for(partition)),
+            number => number >= self.layout.slots.initial && !self.layouts().any(has_slots),
+        }
     }
 
     /// Whether all keys of a partition are in the slots that cluster clients know it by.
@@ -174,6 +183,7 @@ impl KeyMap {
             && (self.version == 0
                 || self.layout.slots.range_of(partition).is_some_and(|range| {
                     self.layouts().skip(1).all(|layout| layout.slots.range_of(partition).as_ref() == Some(&range))
+                        && !self.holds_groups(partition)
                         && self.pins.iter().all(|(key, id)| *id != partition || range.contains(&slot_of(key)))
                 }))
     }
@@ -201,6 +211,15 @@ impl KeyMap {
         let sources =
             BTreeSet::from_iter(self.advanced((PartitionId(0), 0)).transfers().into_iter().map(|(from, _)| from));
         Some(((100 * sources.range(..at).count() as u64 + 100 * position / END) / sources.len().max(1) as u64) as u8)
+    }
+
+    /// The progress towards the planned layout, if its [stages](Layout::stage_towards) count alike.
+    pub fn percent_towards(&self, goal: &Layout) -> u8 {
+        let (percent, done, all) = (self.percent_done().unwrap_or(0), &self.layout.slots.splits, &goal.slots.splits);
+        match goal.slots.initial == 1 && done.len() < all.len() && all.ends_with(done) {
+            true => ((100 * done.len() + usize::from(percent)) / all.len()) as u8,
+            false => percent,
+        }
     }
 
     /// The map after the last migration has advanced to `cursor`.
@@ -280,6 +299,11 @@ impl Ownership {
     #[inline]
     pub fn owns(&self, key: &[u8]) -> bool {
         self.map.partition_of(key) == self.partition
+    }
+
+    #[inline]
+    pub fn owns_all(&self) -> bool {
+        self.partition == PartitionId(0) && self.map.has_one_partition()
     }
 
     pub fn last_change(&self) -> u64 {

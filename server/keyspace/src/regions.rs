@@ -41,6 +41,8 @@ pub struct Keyspace {
     pub(super) others: Vec<Region>,
     pub(super) extent: Extent,
     pub(super) map_epoch: PartitionMapEpoch,
+    /// Whether this is the only initial partition, which has all keys until it gets a key map.
+    pub(super) is_born_alone: bool,
     /// The region that was changed last, as an index into `others` plus 1. It has the latest tick.
     pub(super) latest: usize,
     pub(super) sizes: RegionSizes,
@@ -487,6 +489,7 @@ impl Keyspace {
     /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
     pub fn inherit_settings(&mut self, other: &Self) {
         self.all_mut().for_each(|region| region.inherit_settings(&other.own));
+        self.is_born_alone = other.is_born_alone;
     }
 
     /// The sizes up to which collections are stored as small ones.

@@ -5,7 +5,7 @@ use crate::{Applied, MetadataResponse, MetadataState, PartitionRecord, Refused};
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
-use larder_base::layout::{Layout, Pattern, RULES_MAX};
+use larder_base::layout::{Layout, Pattern, RULES_MAX, SHARDED_RANGES, SlotMap};
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,6 +86,26 @@ impl MetadataState {
         self.cluster.as_ref().map_or(0, |cluster| cluster.settings.partitions)
     }
 
+    /// Whether single-partition mode begins by the switch of decision 0027. Otherwise keys migrate into one partition.
+    pub fn uses_switch(&self) -> bool {
+        self.level < FeatureLevel::ONE_PARTITION || self.initial_partitions() != 1
+    }
+
+    /// The number of equal ranges with which sharded mode begins.
+    pub fn base_ranges(&self) -> u16 {
+        if self.uses_switch() { self.initial_partitions() } else { SHARDED_RANGES }
+    }
+
+    /// The slot ranges that the partitions have, or will have after the migration.
+    pub fn planned_slots(&self) -> SlotMap {
+        self.plan.as_ref().map_or_else(|| SlotMap::new(self.initial_partitions()), |plan| plan.layout.slots.clone())
+    }
+
+    /// Whether the first partition has all keys, or all partitions are kept on its nodes for that.
+    pub fn is_single_partition(&self) -> bool {
+        self.keys.is_bound() || !self.uses_switch() && self.has_initial_layout()
+    }
+
     /// Whether a partition was just added, and keys wait for it to get its replicas.
     pub fn is_new_partition(&self, id: PartitionId) -> bool {
         let is_alone =
@@ -102,7 +122,7 @@ impl MetadataState {
 
     pub(super) fn set_affinity(&mut self, affinity: Affinity) -> MetadataResponse {
         self.require(FeatureLevel::KEY_MAP)?;
-        if self.tolerates_loss() && !affinity.rules.is_empty() {
+        if self.prepares_for_loss() && !affinity.rules.is_empty() {
             return Err(Refused::FixedLayout);
         }
         if affinity.rules.len() > RULES_MAX {
@@ -128,6 +148,9 @@ impl MetadataState {
         if !is_next || self.keys.is_bound() && !plan.layout.is_initial() {
             return Err(Refused::Outdated);
         }
+        if !plan.layout.is_initial() && self.is_single_partition() && self.is_set("notify-keyspace-stream") {
+            return Err(Refused::EventStream);
+        }
         let count = plan.layout.partitions().fold(self.partitions.len(), |count, id| count.max(id.index() + 1));
         self.partitions.resize(count, PartitionRecord::first());
         self.plan = Some(plan);
@@ -138,12 +161,13 @@ impl MetadataState {
     pub(super) fn note_layout_reached(&mut self, version: u64) -> MetadataResponse {
         let plan = self.plan.as_mut().filter(|plan| plan.version == version).ok_or(Refused::Outdated)?;
         self.epoch += u64::from(!std::mem::replace(&mut plan.is_reached, true));
+        self.keys.colocating &= self.uses_switch() || !self.has_initial_layout();
         Ok(Applied::Done)
     }
 
     /// Whether the keys are merged or about to be, and would stay so if nodes were added.
     pub fn stays_single_partition(&self) -> bool {
-        self.keys.is_bound()
+        self.is_single_partition()
             && (self.level < FeatureLevel::KEY_MAP
                 || self.keys.stay_merged
                 || self.keys.colocating
@@ -185,6 +209,7 @@ impl MetadataState {
                 self.keys.is_busy = is_busy;
             }
             KeyOrder::Colocate(_) if self.keys.map_epoch.is_single_partition() || self.keys.under_way => {}
+            KeyOrder::Colocate(_) if !self.uses_switch() && self.has_initial_layout() => self.keys.colocating = false,
             KeyOrder::Colocate(homes) => {
                 if !homes.is_empty() {
                     self.set_target(self.target_epoch, vec![homes.clone(); self.partitions.len()])?;
@@ -205,7 +230,7 @@ impl MetadataState {
         }
         // Partitions can skip no epoch, and a node completes only the one before its own.
         let is_early = self.keys.under_way && self.level >= FeatureLevel::SERIAL_MERGES;
-        if is_early || !merged && self.keys.stay_merged {
+        if is_early || !merged && self.keys.stay_merged || merged && !self.uses_switch() {
             return Err(Refused::Outdated);
         }
         if merged && !self.has_initial_layout() {

@@ -73,6 +73,12 @@ pub fn wants_misses(settings: &Values) -> bool {
 impl MetadataState {
     /// Whether the keys of a lost partition become misses.
     pub fn tolerates_loss(&self) -> bool {
+        let is_split = || self.plan.as_ref().is_some_and(|plan| plan.is_reached && !plan.layout.is_initial());
+        self.prepares_for_loss() && (self.uses_switch() || is_split())
+    }
+
+    /// Whether `on-partition-loss miss` is in effect, or will be once the keys have migrated to a sharded layout.
+    pub fn prepares_for_loss(&self) -> bool {
         self.loss_obstacle().is_none() && wants_misses(&self.shared_settings)
     }
 
@@ -89,9 +95,9 @@ impl MetadataState {
         match () {
             () if self.replicas() != 1 => Some("a cluster with --replicas 1"),
             () if self.level < FeatureLevel::NODE_LEASES => Some("the upgrade to be finished"),
-            () if self.plan.is_some() || !self.affinity.rules.is_empty() => {
-                Some("a cluster without affinity rules, whose partitions have never split")
-            }
+            () if !self.affinity.rules.is_empty() => Some("a cluster without affinity rules"),
+            () if !self.uses_switch() && self.stays_single_partition() => Some("a cluster whose keys may be sharded"),
+            () if self.uses_switch() && self.plan.is_some() => Some("a cluster whose partitions have never split"),
             () => None,
         }
     }

@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_partition_may_miss_invalidations_only_while_its_node_is_stopped() {
-        let mut state = three(FeatureLevel::NEWEST);
+        let mut state = three(FeatureLevel::FIFTH);
         settle(&mut state, 2, &[replica(1, 1)]);
         state.apply(Command::ChangeSettings { replicas: 1 }).unwrap();
         state.shared_settings.insert("on-partition-loss".into(), "miss".into());

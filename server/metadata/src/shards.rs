@@ -5,6 +5,7 @@ use super::command::{Applied, MetadataResponse, Refused};
 use super::state::MetadataState;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ReplicaId;
+use larder_base::layout::SlotMap;
 use larder_base::shards::Shards;
 use larder_base::topology::HostPort;
 
@@ -16,8 +17,12 @@ pub(super) fn set_shards(state: &mut MetadataState, shards: Shards) -> MetadataR
     if shards.version != state.shards.version + 1 {
         return Err(Refused::Outdated);
     }
-    if [shards.homes.len(), shards.masters.len()] != [state.partitions.len(); 2] {
-        return Err(stale(shards.masters.len(), state.partitions.len()));
+    if shards.ranges.is_some() {
+        state.require(FeatureLevel::ONE_PARTITION)?;
+    }
+    let count = shards.ranges.as_ref().map_or(state.partitions.len(), SlotMap::count);
+    if [shards.homes.len(), shards.masters.len()] != [count; 2] {
+        return Err(stale(shards.masters.len(), count));
     }
     // The node may have left since the proposal was made.
     let is_member = |no| state.nodes.get(&no).is_some_and(|node| !node.state.is_gone());

@@ -22,6 +22,7 @@ use clap::ArgMatches;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::clock;
+use larder_base::layout::SHARDED_RANGES;
 use larder_base::random::secure_hex;
 use larder_base::topology::HostPort;
 use larder_cluster::Waiting;
@@ -376,6 +377,16 @@ fn initial_settings(settings: &Settings) -> Result<Values, String> {
     Ok(settings.check(pair.as_slice()).map_err(|error| format!("initial-{error}"))?.into_values())
 }
 
+/// The partitions of a cluster that this node founds. One that is to stay sharded begins so.
+fn partitions_at_birth(settings: &Settings) -> u16 {
+    let is_sharded =
+        settings.get(setting!("keys")) == "spread" || settings.get(setting!("on-partition-loss")) == "miss";
+    match is_sharded && !settings.is_given(setting!("partitions")) {
+        true => SHARDED_RANGES,
+        false => settings.number(setting!("partitions")) as u16,
+    }
+}
+
 /// Credentials for peer links.
 struct Links {
     secret: ClusterSecret,
@@ -395,7 +406,7 @@ fn start_cluster(
 ) -> impl Future<Output = Result<Arc<ClusterNode>, String>> + use<> {
     let (settings, waiting) = (&node.settings, Arc::clone(&node.waiting));
     let before_founding = Some(first_load::step(redis_files, Arc::clone(settings), Arc::clone(&waiting)));
-    let partitions = settings.number(setting!("partitions")) as u16;
+    let partitions = partitions_at_birth(settings);
     let replicas = settings.number(setting!("replicas")) as u8;
     let limit = settings.live().maxmemory();
     let zone = settings.text(setting!("zone"));

@@ -15,6 +15,9 @@ pub(super) fn check(statuses: &[Json]) -> Result<(), String> {
         if !list(&status["moves"]).is_empty() || !status["migration_percent"].is_null() {
             return Err(format!("replicas or keys move: {}, {}", status["moves"], status["migration_percent"]));
         }
+        if status["spreads_soon"] == true {
+            return Err("the only partition is about to split".to_owned());
+        }
         if list(&status["nodes"]).iter().filter(|node| node["connected"] == true).count() < statuses.len() {
             return Err(format!("node {node} lacks a link"));
         }

@@ -31,7 +31,7 @@ fn a_browser_shows_the_cluster_and_key_names_only_where_it_may() {
     browser.sees("#health", "Cluster healthy");
     browser.sees("#totals", "Keys\n2\n");
     browser.sees("#links-rest", "3 of 3 links up");
-    browser.sees("#keys", "3 nodes, 12 partitions: all accept writes");
+    browser.sees("#keys", "3 nodes, 1 partition: all accept writes");
     browser.sees("#events", "join");
     client
         .command(&[b"LARDER", b"MIRROR", b"REPORT", MARKUP.as_bytes(), b"eu:1", b"7200000", b"7", b"2", b"precious"])

@@ -56,7 +56,8 @@ pub enum Action {
 /// The saturated partitions, the busiest first.
 pub fn hot_spots(state: &MetadataState, reports: &LoadReports, split_seconds: u64) -> Vec<HotSpot> {
     let traffic: Traffic = reports.values().map(|report| report.traffic).sum();
-    let needs_single_partition = state.keys.is_bound() && CROSS_SLOT_RATIO * traffic.cross_slot > traffic.commands();
+    let needs_single_partition =
+        state.is_single_partition() && CROSS_SLOT_RATIO * traffic.cross_slot > traffic.commands();
     let loads = reports.iter().flat_map(|(no, report)| report.partitions.iter().map(move |load| (no, report, load)));
     let mut loads = Vec::from_iter(loads);
     loads.sort_by_key(|(_, _, (_, load))| Reverse(load.percent));
@@ -152,7 +153,7 @@ impl Balancer {
         let mut due = spots.iter().filter(|spot| {
             // Single-partition mode has no distributed transactions, and its expiry and eviction can be divided.
             let is_divisible = matches!(spot.cause, Cause::Slots(_) | Cause::Groups(_))
-                || spot.cause == Cause::Internal && state.keys.is_bound();
+                || spot.cause == Cause::Internal && state.is_single_partition();
             is_divisible
                 && matches!(spot.obstacle, None | Some(Obstacle::Postponed))
                 && !facts.is_migrating
@@ -210,7 +211,7 @@ impl Balancer {
     /// Chooses between one log and the initial partitions, for a small cluster whose load allows both.
     fn choose_logs(&mut self, state: &MetadataState, reports: &LoadReports, facts: Facts) -> Option<Action> {
         let ((percent, now), streaks) = (totals(reports), &mut self.streaks);
-        if reports.len() < 2 || !state.has_initial_layout() {
+        if reports.len() < 2 || !state.has_initial_layout() || !state.uses_switch() {
             return None;
         }
         let is_cluster_aware = now.cluster_port > now.client_port.max(COMMANDS_MIN);

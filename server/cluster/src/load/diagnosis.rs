@@ -49,7 +49,7 @@ pub(crate) fn diagnose(samples: &[Work], rules: &[(Pattern, Rule)]) -> Option<Ca
     if !is_worthwhile(in_slots + in_groups - heaviest) || *unit == Unit::Keyless && 2 * works.len() > samples.len() {
         return culprit(*unit, works);
     }
-    // Only single-partition mode has both slots and groups.
+    // Only the first partition has both slots and groups.
     Some(if 8 * in_slots < in_groups { Cause::Groups(lighter_half(groups)) } else { Cause::Slots(median(&slots)?) })
 }
 

@@ -237,6 +237,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         self.replicas.resume_all(&self.metadata.state()).await;
         loop {
             let state = self.metadata.state();
+            self.routes.observe_level(state.level);
             self.routes.partitions().grow_to(state.partitions.len());
             for (id, assignment) in Assignment::all(&state, self.me) {
                 self.replicas.follow(id, &assignment).await;
@@ -254,8 +255,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     async fn refresh_topology(self: Arc<Self>) {
         let mut seen = None;
         loop {
-            let (state, map, merged) =
-                (self.metadata.state(), self.routes.sharded_map(), self.routes.is_single_partition());
+            let (state, map, merged) = (self.metadata.state(), self.routes.sharded_map(), self.routes.is_switched());
             let silent: Vec<NodeNo> = state.nodes.keys().copied().filter(|no| !self.is_responsive(*no)).collect();
             let is_lost = |no: &NodeNo| self.away.time(&*self, *no).is_some_and(|time| time >= FAILOVER_OVERDUE);
             let lost: Vec<NodeNo> = silent.iter().copied().filter(is_lost).collect();

@@ -114,7 +114,7 @@ impl ClusterNode {
     /// come from it, and one that lists no replica here would pass `check_replicas` with no partition served.
     fn check_topology(&self, state: &MetadataState) -> Result<(), String> {
         let shown = self.member.routes.topology();
-        let merged = self.member.routes.is_single_partition();
+        let merged = self.member.routes.is_switched();
         let current = client_topology::topology(state, self.no(), &|_| None, &|_| true, merged);
         let has_nodes = current.nodes.iter().all(|node| shown.node(node.no).is_some_and(|it| it.state == node.state));
         let has_replicas = current.owners.iter().zip(&shown.owners).all(|(one, other)| one.replicas == other.replicas);

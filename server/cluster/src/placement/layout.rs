@@ -5,6 +5,7 @@ use larder_base::layout::{ADDED_PARTITIONS_MAX, Layout, SlotMap};
 use larder_base::topology::NodeState;
 use larder_engine::node::load::Cause;
 use larder_metadata::{LayoutPlan, MetadataState};
+use larder_protocol::Slot;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,24 +33,39 @@ pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan>
         if is_to_merge {
             *next = may_merge.then(|| initial_plan(state))?;
         } else {
+            if next.layout.has_one_partition() && !state.uses_switch() {
+                // A group would need distributed transactions while it migrates, so it stays where it is.
+                next.groups =
+                    state.affinity.rules.iter().map(|(_, rule)| (rule.group.clone(), PartitionId(0))).collect();
+            }
             let for_load = next
                 .load_splits
                 .iter()
                 .map(|(id, _)| *id)
                 .filter(|id| next.layout.slots.range_of(*id).is_some())
                 .collect();
-            resize(&mut next.layout.slots, ranges_wanted(state), may_merge, &for_load, free);
+            let (slots, base) = (&mut next.layout.slots, state.base_ranges());
+            divide(slots, base, free);
+            resize(slots, base, ranges_wanted(state), may_merge, &for_load, free);
             assign_groups(next, state, free);
         }
         Some(())
     })
 }
 
+/// The ranges that cluster clients are to be shown, unless these are the partitions' own. They are those of a sharded
+/// cluster of this size without splits by load, and are never merged.
+pub(super) fn shown_ranges(state: &MetadataState) -> Option<SlotMap> {
+    let mut ranges = state.shards.ranges.clone().unwrap_or_else(|| SlotMap::new(state.base_ranges()));
+    (ranges.count()..ranges_wanted(state)).for_each(|number| ranges.split_widest(PartitionId(number as u16)));
+    (!state.uses_switch()).then_some(ranges)
+}
+
 /// The plan in which a new partition takes half of the load of a saturated one. `None` if the cause is outdated.
 pub fn split(state: &MetadataState, partition: PartitionId, cause: &Cause) -> Option<LayoutPlan> {
     revise(state, |next, free| {
         // Partitions take turns on the cores, whose number is usually even.
-        let new = free.find(|id| id.0 % 2 != partition.0 % 2).filter(|_| !state.keys.is_bound())?;
+        let new = free.find(|id| id.0 % 2 != partition.0 % 2).filter(|_| !state.is_single_partition())?;
         match cause {
             Cause::Slots(first) => {
                 next.layout.slots.range_of(partition).filter(|range| range.start < *first && *first < range.end)?;
@@ -116,10 +132,10 @@ fn ranges_wanted(state: &MetadataState) -> usize {
     let lightest = weights.iter().copied().min().unwrap_or(1) as f64;
     let nodes =
         (weights.iter().map(|weight| *weight as f64 / lightest).sum::<f64>().round() as usize).min(2 * weights.len());
-    let initial = usize::from(state.initial_partitions());
+    let base = usize::from(state.base_ranges());
     // Some sizes need fewer ranges than smaller ones do. A cluster that grows merges none for that.
-    let ranges = (state.replicas() + 1..=nodes).map(|nodes| fewest_ranges(initial, nodes)).max().unwrap_or(initial);
-    ranges.min(initial + usize::from(ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX)
+    let ranges = (state.replicas() + 1..=nodes).map(|nodes| fewest_ranges(base, nodes)).max().unwrap_or(base);
+    ranges.min(usize::from(state.initial_partitions()) + usize::from(ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX)
 }
 
 /// The fewest slot ranges with which every node leads one, and none more than a quarter above its share. Each range has
@@ -137,20 +153,36 @@ fn fewest_ranges(initial: usize, nodes: usize) -> usize {
     }
 }
 
+/// Whether one of `base` equal ranges begins at a slot.
+fn is_base_boundary(first: Slot, base: u16) -> bool {
+    PartitionId::of_slot(first, base).first_slot(base) == first
+}
+
+/// Splits at the boundaries of `base` equal ranges, so that each key migrates once, straight to its final partition.
+fn divide(slots: &mut SlotMap, base: u16, free: &mut Free) {
+    let firsts = BTreeSet::from_iter(slots.ranges().into_iter().map(|(range, _)| range.start));
+    let missing = (0..base).map(|number| PartitionId(number).first_slot(base)).filter(|first| !firsts.contains(first));
+    missing.rev().zip(free).for_each(|(first, new)| slots.split_at(first, new));
+}
+
 /// Splits the widest ranges until there are enough. Merges the narrowest while there are more than half as many again,
 /// so that a node that comes and goes causes no migration. Ranges that were split off `for_load` do not count.
-fn resize(slots: &mut SlotMap, wanted: usize, may_merge: bool, for_load: &BTreeSet<PartitionId>, free: &mut Free) {
-    let count = |slots: &SlotMap| slots.partitions().count() - for_load.len();
-    for new in free.take(wanted.saturating_sub(count(slots))) {
-        let widest = slots.ranges().into_iter().max_by_key(|(range, _)| range.len());
-        widest.into_iter().for_each(|(_, partition)| slots.split(partition, new));
-    }
+fn resize(
+    slots: &mut SlotMap,
+    base: u16,
+    wanted: usize,
+    may_merge: bool,
+    for_load: &BTreeSet<PartitionId>,
+    free: &mut Free,
+) {
+    let count = |slots: &SlotMap| slots.count() - for_load.len();
+    free.take(wanted.saturating_sub(count(slots))).for_each(|new| slots.split_widest(new));
     while may_merge && count(slots) > wanted * 3 / 2 {
         let ranges = slots.ranges();
-        // The split that divides the narrowest range: the one that is deepest in the halving of its initial range.
+        // The split that divides the narrowest range: the one that is deepest in the halving of its base range.
         let depth = |first: u16| {
-            let initial = PartitionId::of_slot(first, slots.initial);
-            let mut range = initial.first_slot(slots.initial)..PartitionId(initial.0 + 1).first_slot(slots.initial);
+            let number = PartitionId::of_slot(first, base);
+            let mut range = number.first_slot(base)..PartitionId(number.0 + 1).first_slot(base);
             (0..u16::BITS).find(|_| {
                 let middle = range.start.midpoint(range.end);
                 range = if first < middle { range.start..middle } else { middle..range.end };
@@ -158,7 +190,7 @@ fn resize(slots: &mut SlotMap, wanted: usize, may_merge: bool, for_load: &BTreeS
             })
         };
         let split_off =
-            ranges.iter().filter(|(_, partition)| partition.0 >= slots.initial && !for_load.contains(partition));
+            ranges.iter().filter(|(range, id)| !is_base_boundary(range.start, base) && !for_load.contains(id));
         let Some((_, last)) = split_off.max_by_key(|(range, partition)| (depth(range.start), *partition)) else {
             break;
         };

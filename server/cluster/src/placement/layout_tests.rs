@@ -98,13 +98,14 @@ fn every_node_holds_and_leads_its_share_whatever_the_cluster_was_founded_with() 
             cluster.settle();
             assert!(cluster.imbalance().0 < 0.26, "{partitions}, back from {nodes}: {:?}", cluster.imbalance());
         }
-        assert!(cluster.state.plan.unwrap().layout.is_initial());
+        assert_eq!(cluster.state.planned_slots().count(), usize::from(cluster.state.base_ranges()));
     }
 }
 
 #[test]
-fn one_partition_becomes_four_equal_ones_on_four_nodes() {
+fn one_partition_becomes_four_equal_ones_until_the_upgrade_is_finished() {
     let mut cluster = Cluster::new(1);
+    cluster.state.level = FeatureLevel::FIFTH;
     for nodes in 1..=4 {
         cluster.add(nodes, 100, None);
         cluster.settle();
@@ -153,4 +154,29 @@ fn groups_get_different_leaders_until_there_are_more_than_nodes() {
         assert_eq!(BTreeSet::from_iter(leaders).len(), cluster.state.affinity.rules.len().min(5), "{leaders:?}");
     }
     assert!(next_plan(&cluster.state, true).unwrap().layout.is_initial());
+}
+
+#[test]
+fn one_partition_splits_into_equal_ranges_and_keeps_its_groups() {
+    let mut cluster = Cluster::new(1);
+    (1..=3).for_each(|no| cluster.add(no, 1, None));
+    cluster.place();
+    cluster.state.affinity.insert(Pattern::prefix(b"queue:"), Rule { group: "queue".into(), evidence: None });
+    assert_eq!(next_plan(&cluster.state, true), None);
+    cluster.add(4, 1, None);
+    assert_eq!(cluster.settle(), 0.0, "the partition that has all keys stays on its nodes");
+    let layout = cluster.state.plan.clone().unwrap().layout;
+    let ranges = |slots: &SlotMap| Vec::from_iter(slots.ranges().into_iter().map(|(range, _)| range));
+    assert_eq!(ranges(&layout.slots), ranges(&SlotMap::new(12)));
+    assert_eq!(layout.rules, [(Pattern::prefix(b"queue:"), PartitionId(0))]);
+    assert!(cluster.imbalance() < (0.01, 0.01), "{:?}", cluster.imbalance());
+    for no in 5..=20 {
+        cluster.add(no, 1, None);
+        cluster.settle();
+        assert_eq!(ranges(&cluster.state.planned_slots()), ranges(&shown_ranges(&cluster.state).unwrap()), "{no}");
+    }
+    cluster.state.nodes.retain(|no, _| no.0 <= 4);
+    cluster.settle();
+    assert!((12..=18).contains(&cluster.state.planned_slots().count()));
+    assert!(next_plan(&cluster.state, true).unwrap().layout.has_one_partition());
 }

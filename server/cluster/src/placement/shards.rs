@@ -7,8 +7,10 @@
 //! masters   --> replicas  each home has the replica port of the next one
 //! ```
 
+use super::layout::shown_ranges;
 use super::{Sizes, leaders};
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::layout::SlotMap;
 use larder_base::planted::{Bug, planted};
 use larder_base::shards::{Endpoint, Shards};
 use larder_base::topology::NodeState;
@@ -27,54 +29,94 @@ pub struct Circumstances {
     pub recovering: BTreeSet<NodeNo>,
     /// Whether no replica has to move.
     pub is_placed: bool,
-    /// By partition, the node that is shown as its master now. It becomes the home of a partition that has none.
+    /// By shown range, the node that is its master now. It becomes the home of a range that has none.
     pub shown: Vec<NodeNo>,
+    /// By partition.
     pub leaders: Vec<Option<NodeNo>>,
 }
 
 /// The next version of the shards; `None` if they stay.
 pub fn next_shards(state: &MetadataState, given: &Circumstances) -> Option<Shards> {
-    let homes = homes(state, given)?;
-    let choice = Choice { state, given, homes: &homes };
+    let ranges = Ranges::of(state);
+    let homes = homes(state, given, &ranges)?;
+    let choice = Choice { state, given, ranges: &ranges, homes: &homes };
     // Without a usable node, nothing is gained by a change.
     state.nodes.keys().find(|no| choice.is_present(**no))?;
     let masters = choice.masters();
     let (version, replicas) = (state.shards.version, choice.replicas(&masters));
-    let next = Shards { version, homes, masters, replicas, absent: given.absent.clone() };
+    let next = Shards { version, ranges: ranges.shown, homes, masters, replicas, absent: given.absent.clone() };
     (next != state.shards).then_some(Shards { version: version + 1, ..next })
+}
+
+/// The ranges that are to be shown.
+struct Ranges {
+    /// See [`Shards::ranges`].
+    shown: Option<SlotMap>,
+    /// By range: the partition with its first slot, and the number of the present range with that slot.
+    all: Vec<(usize, usize)>,
+}
+
+impl Ranges {
+    fn of(state: &MetadataState) -> Self {
+        let Some(shown) = shown_ranges(state) else {
+            return Self { shown: None, all: (0..state.partitions.len()).map(|index| (index, index)).collect() };
+        };
+        let slots = state.planned_slots();
+        let before = state.shards.ranges.as_ref().unwrap_or(&slots);
+        let firsts = (0..shown.count() as u16).filter_map(|number| Some(shown.range_of(PartitionId(number))?.start));
+        let all = firsts.map(|first| (slots.partition_of(first).index(), before.partition_of(first).index())).collect();
+        Self { shown: Some(shown), all }
+    }
+
+    fn partition(&self, index: usize) -> usize {
+        self.all[index].0
+    }
+
+    /// A range's element of a list in the present shards.
+    fn present<T: Copy>(&self, list: &[T], index: usize) -> Option<T> {
+        list.get(self.all[index].1).copied()
+    }
 }
 
 fn voters(record: &PartitionRecord) -> impl Iterator<Item = NodeNo> {
     record.voters.iter().map(|voter| voter.node)
 }
 
-/// The home of each partition; `None` before the first placement.
-fn homes(state: &MetadataState, given: &Circumstances) -> Option<Vec<NodeNo>> {
+/// The home of each range; `None` before the first placement.
+fn homes(state: &MetadataState, given: &Circumstances, ranges: &Ranges) -> Option<Vec<NodeNo>> {
     let hosts: BTreeSet<NodeNo> = state.hosts().into_iter().map(|node| node.no).collect();
     // Keys that are together leave further nodes without replicas. Those keep their slots, and forward.
-    let rebalances = given.is_placed && !(state.keys.is_bound() && hosts.len() > state.replicas());
+    let has_idle_hosts = state.is_single_partition() && hosts.len() > state.replicas();
+    let shares_all = given.is_placed && has_idle_hosts && ranges.shown.is_some() && state.stays_single_partition();
+    // A new node gets its slots once the partitions that it is to lead exist.
+    let is_splitting = ranges.shown.is_some() && hosts.len() > state.replicas() && state.planned_slots().count() == 1;
+    let rebalances = given.is_placed && !has_idle_hosts && !is_splitting;
     let may_stay = |no: &NodeNo| match given.is_placed {
         true => hosts.contains(no),
         false => state.nodes.get(no).is_some_and(|node| node.state != NodeState::Left),
     };
-    let home = |index| match given.leaders.get(index) {
+    let home = |index| match given.leaders.get(ranges.partition(index)) {
         Some(Some(leader)) if planted(Bug::SlotsFollowLeaders) => Some(*leader),
-        _ => state.shards.homes.get(index).or(given.shown.get(index)).copied(),
+        _ => ranges.present(&state.shards.homes, index).or(ranges.present(&given.shown, index)),
     };
-    let previous: Vec<Option<NodeNo>> = (0..state.partitions.len()).map(home).collect();
+    let previous: Vec<Option<NodeNo>> = (0..ranges.all.len()).map(home).collect();
     let candidates = |(record, home): (&PartitionRecord, &Option<NodeNo>)| match home.filter(may_stay) {
+        _ if shares_all => hosts.iter().copied().collect(),
         _ if rebalances => voters(record).collect(),
         Some(home) => vec![home],
         None => record.target.clone(),
     };
-    let candidates: Vec<Vec<NodeNo>> = state.partitions.iter().zip(&previous).map(candidates).collect();
+    let records = ranges.all.iter().map(|(partition, _)| &state.partitions[*partition]);
+    let candidates: Vec<Vec<NodeNo>> = records.zip(&previous).map(candidates).collect();
     let weight = |no| state.nodes.get(&no).map_or(1, |node| node.weight);
-    Sizes::of(state).leaders(&candidates, &previous, &weight).into_iter().collect()
+    let sizes = ranges.shown.as_ref().map_or_else(|| Sizes::of(state), Sizes::of_ranges);
+    sizes.leaders(&candidates, &previous, &weight).into_iter().collect()
 }
 
 struct Choice<'a> {
     state: &'a MetadataState,
     given: &'a Circumstances,
+    ranges: &'a Ranges,
     homes: &'a [NodeNo],
 }
 
@@ -92,7 +134,7 @@ impl Choice<'_> {
         self.state.nodes.get(&no).is_some_and(|node| node.replica.is_some() && !node.state.is_gone())
     }
 
-    fn partitions_of(&self, home: NodeNo) -> impl Iterator<Item = usize> {
+    fn ranges_of(&self, home: NodeNo) -> impl Iterator<Item = usize> {
         (0..self.homes.len()).filter(move |index| self.homes[*index] == home)
     }
 
@@ -105,18 +147,20 @@ impl Choice<'_> {
         ring
     }
 
-    /// The present master of a partition, if it is usable.
+    /// The present master of a range, if it is usable.
     fn usable_master(&self, index: usize) -> Option<Endpoint> {
         let exists = |master: &Endpoint| !master.is_replica_port || self.has_replica_port(master.node);
-        self.state.shards.masters.get(index).copied().filter(|master| self.is_present(master.node) && exists(master))
+        self.ranges
+            .present(&self.state.shards.masters, index)
+            .filter(|master| self.is_present(master.node) && exists(master))
     }
 
-    /// Whether a home is the master of its partitions.
+    /// Whether a home is the master of its ranges.
     fn serves(&self, home: NodeNo) -> bool {
         let is_replaced = |index| self.usable_master(index).is_some_and(|master| master.node != home);
         let waits = self.given.recovering.contains(&home)
             && self.state.shards.homes.contains(&home)
-            && self.partitions_of(home).all(is_replaced);
+            && self.ranges_of(home).all(is_replaced);
         self.is_present(home) && !waits
     }
 
@@ -129,7 +173,7 @@ impl Choice<'_> {
         };
         let mut masters: Vec<Option<Endpoint>> = self.homes.iter().enumerate().map(kept).collect();
         for home in homes.difference(&serving) {
-            let open: Vec<usize> = self.partitions_of(*home).filter(|index| masters[*index].is_none()).collect();
+            let open: Vec<usize> = self.ranges_of(*home).filter(|index| masters[*index].is_none()).collect();
             let mut ports = self.ring(*home).into_iter().filter(|no| self.is_present(*no)).map(Endpoint::replica_port);
             let free = ports.find(|port| !masters.contains(&Some(*port)) && self.takes_all_or_none(*port, &open));
             let substitutes = free.map_or_else(|| self.spread(&open), |port| vec![Some(port); open.len()]);
@@ -139,17 +183,20 @@ impl Choice<'_> {
         masters.into_iter().zip(self.homes).map(or_home).collect()
     }
 
-    /// Whether a replica port that takes these partitions takes all of its master's, or none. That master may also have
+    /// Whether a replica port that takes these ranges takes all of its master's, or none. That master may also have
     /// those of another home.
     fn takes_all_or_none(&self, port: Endpoint, taken: &[usize]) -> bool {
         let shards = &self.state.shards;
-        let of_master =
-            || (0..shards.masters.len()).filter(|at| Some(shards.masters[*at]) == shards.master_above(port));
+        let is_of_master = |at: &usize| {
+            self.ranges.present(&shards.masters, *at).is_some_and(|it| Some(it) == shards.master_above(port))
+        };
+        let of_master = || (0..self.homes.len()).filter(is_of_master);
         of_master().all(|at| taken.contains(&at)) || !of_master().any(|at| taken.contains(&at))
     }
 
-    /// Divides partitions among the cluster ports of other nodes, preferably of their leaders.
-    fn spread(&self, partitions: &[usize]) -> Vec<Option<Endpoint>> {
+    /// Divides ranges among the cluster ports of other nodes, preferably of their leaders.
+    fn spread(&self, ranges: &[usize]) -> Vec<Option<Endpoint>> {
+        let partitions: Vec<usize> = ranges.iter().map(|index| self.ranges.partition(*index)).collect();
         let is_present = |no: &NodeNo| self.is_present(*no);
         let candidates = |index: &usize| {
             let replicas: Vec<NodeNo> = voters(&self.state.partitions[*index]).filter(is_present).collect();
@@ -164,7 +211,7 @@ impl Choice<'_> {
         let mut replicas = Vec::new();
         for no in self.state.nodes.keys().copied() {
             let own = Endpoint::cluster_port(no);
-            let substitute = self.partitions_of(no).map(|index| masters[index]).find(|master| master.is_replica_port);
+            let substitute = self.ranges_of(no).map(|index| masters[index]).find(|master| master.is_replica_port);
             replicas.extend(substitute.map(|substitute| (own, substitute)));
             if self.has_replica_port(no) {
                 // The replica port of a node without slots waits beside its cluster port.

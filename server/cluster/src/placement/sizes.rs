@@ -8,6 +8,7 @@ use super::quota::{self, Quotas};
 use super::ring::Ring;
 use super::{Nodes, PlacementNode, SINK, SOURCE, leaders, place_around};
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::layout::SlotMap;
 use larder_metadata::MetadataState;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,20 +29,21 @@ pub struct Sizes {
 
 impl Sizes {
     pub fn of(state: &MetadataState) -> Self {
-        // Most ranges are halves of halves. Rounding to a power of two makes those of one depth equal.
-        let initial = usize::from(state.initial_partitions());
-        let rounded = |slots: usize| match (slots * initial * 3 / 4).next_power_of_two() {
-            power if power.abs_diff(slots * initial) <= initial => power,
-            _ => slots * initial,
-        };
-        let size = |id| match &state.plan {
+        let size = |id: PartitionId| match &state.plan {
             None => Some(EMPTY),
-            Some(plan) if plan.groups.values().any(|other| *other == id) => None,
-            Some(plan) => Some(plan.layout.slots.range_of(id).map_or(EMPTY, |range| rounded(range.len()) as i64)),
+            Some(plan) if id.0 > 0 && plan.layout.has_rule_for(id) => None,
+            Some(plan) => Some(size_of(&plan.layout.slots, id, state.base_ranges())),
         };
         let load_splits = state.plan.iter().flat_map(|plan| &plan.load_splits).copied().collect();
-        let homes = state.shards.homes.iter().copied().map(Some).collect();
-        Self { all: (0..state.partitions.len() as u16).map(PartitionId).map(size).collect(), load_splits, homes }
+        let (slots, ids) = (state.planned_slots(), || (0..state.partitions.len() as u16).map(PartitionId));
+        let homes = ids().map(|id| state.shards.homes.get(state.shards.range_of(id, &slots)?).copied()).collect();
+        Self { all: ids().map(size).collect(), load_splits, homes }
+    }
+
+    /// The sizes of shown ranges.
+    pub(super) fn of_ranges(ranges: &SlotMap) -> Self {
+        let all = (0..ranges.count() as u16).map(|number| Some(size_of(ranges, PartitionId(number), ranges.initial)));
+        Self { all: all.collect(), load_splits: Vec::new(), homes: Vec::new() }
     }
 
     /// Calls `solve` for the partitions of groups and for the others, and joins the results. It gets their numbers and,
@@ -94,6 +96,16 @@ impl Sizes {
             None => leaders(&pick(placement, numbers), &pick(previous, numbers)),
             Some(sizes) => leaders_by_size(sizes, &pick(placement, numbers), pick(previous, numbers), weight),
         })
+    }
+}
+
+/// Most ranges are halves of halves of the `base` ones. Rounding to a power of two makes those of one depth equal.
+fn size_of(slots: &SlotMap, id: PartitionId, base: u16) -> i64 {
+    let Some(range) = slots.range_of(id) else { return EMPTY };
+    let size = range.len() * usize::from(base);
+    match (size * 3 / 4).next_power_of_two() {
+        power if power.abs_diff(size) <= base.into() => power as i64,
+        _ => size as i64,
     }
 }
 

@@ -171,11 +171,12 @@ fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Vec<V
     state.partitions.iter().map(fit).collect()
 }
 
-/// For each partition its master, if that is among the `fit` nodes, and otherwise all of those.
+/// For each partition the master of its slots, if that is one node among the `fit` nodes, and otherwise all of those.
 fn prefer_masters(state: &MetadataState, fit: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
-    let candidates = |(index, fit): (usize, &Vec<NodeNo>)| match state.shards.masters.get(index) {
+    let slots = state.planned_slots();
+    let candidates = |(id, fit): (u16, &Vec<NodeNo>)| match state.shards.sole_master(PartitionId(id), &slots) {
         Some(master) if fit.contains(&master.node) && !planted(Bug::LeadersStayAway) => vec![master.node],
         _ => fit.clone(),
     };
-    fit.iter().enumerate().map(candidates).collect()
+    (0..).zip(fit).map(candidates).collect()
 }

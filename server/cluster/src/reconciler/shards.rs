@@ -109,9 +109,9 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
                     None => seen = Some((Arc::clone(&state), given)),
                     Some(shards) => {
                         let moved = shards.masters.iter().zip(&state.shards.masters).filter(|(new, old)| new != old);
-                        let partitions = moved.count();
-                        if node.propose(MetadataCommand::SetShards(shards)).await.is_ok() && partitions > 0 {
-                            tracing::info!(partitions, "cluster clients are shown other masters");
+                        let ranges = moved.count();
+                        if node.propose(MetadataCommand::SetShards(shards)).await.is_ok() && ranges > 0 {
+                            tracing::info!(ranges, "cluster clients are shown other masters");
                         }
                     }
                 }

@@ -4,6 +4,7 @@ use super::forwarder::{ForwardLinks, Forwarder};
 use crate::disks::Disks;
 use bytes::Bytes;
 use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::topology::Topology;
@@ -207,6 +208,8 @@ pub struct Routes {
     /// The latest key map known to this node, and its version.
     key_maps: RwLock<KeyMaps>,
     key_map_version: AtomicU64,
+    /// [`KeyMap::is_single`] of that map.
+    is_single: AtomicBool,
     metadata: Option<Arc<dyn MetadataPort>>,
     leaders: Vec<Leader>,
     topology: RwLock<Arc<Topology>>,
@@ -228,14 +231,8 @@ struct KeyMaps {
     sharded: Arc<KeyMap>,
     /// The same with the current mode.
     current: Arc<KeyMap>,
-}
-
-impl KeyMaps {
-    fn new(sharded: Arc<KeyMap>, is_single: bool) -> Self {
-        let current =
-            if is_single { Arc::new(KeyMap { is_single, ..KeyMap::clone(&sharded) }) } else { Arc::clone(&sharded) };
-        Self { sharded, current }
-    }
+    /// The cluster's level, as far as this node knows.
+    level: FeatureLevel,
 }
 
 impl Routes {
@@ -245,10 +242,15 @@ impl Routes {
     /// If the topology has another number of partitions.
     pub fn new(partitions: Arc<PartitionTable>, topology: Topology) -> Self {
         assert_eq!(partitions.len(), topology.owners.len(), "one partition an owner");
-        let initial = KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed());
+        let initial = Arc::new(KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed()));
         let leaders = partitions.side_table();
         Self {
-            key_maps: RwLock::new(KeyMaps::new(Arc::new(initial), false)),
+            key_maps: RwLock::new(KeyMaps {
+                sharded: Arc::clone(&initial),
+                current: initial,
+                level: FeatureLevel::FIRST,
+            }),
+            is_single: false.into(),
             key_map_version: AtomicU64::new(0),
             metadata: None,
             partitions,
@@ -273,6 +275,7 @@ impl Routes {
 
     #[must_use]
     pub fn with_metadata(mut self, metadata: Arc<dyn MetadataPort>) -> Self {
+        self.observe_level(metadata.state().level);
         self.metadata = Some(metadata);
         self
     }
@@ -353,14 +356,38 @@ impl Routes {
         let mut known = self.key_maps.write();
         if map.version > known.sharded.version {
             self.partitions.grow_to(map.partition_count().into());
-            *known = KeyMaps::new(Arc::clone(map), known.current.is_single);
+            known.sharded = Arc::clone(map);
+            self.derive_current(&mut known);
             self.key_map_version.store(map.version, Ordering::Release);
         }
     }
 
-    /// Whether the cluster is in single-partition mode, as far as this node knows.
+    /// Records the cluster's feature level.
+    pub fn observe_level(&self, level: FeatureLevel) {
+        let mut known = self.key_maps.write();
+        if level > known.level {
+            known.level = level;
+            self.derive_current(&mut known);
+        }
+    }
+
+    fn derive_current(&self, known: &mut KeyMaps) {
+        let KeyMaps { sharded, current, level } = known;
+        let is_single = self.is_switched() || *level >= FeatureLevel::ONE_PARTITION && sharded.has_one_partition();
+        *current =
+            if is_single { Arc::new(KeyMap { is_single, ..KeyMap::clone(sharded) }) } else { Arc::clone(sharded) };
+        self.is_single.store(is_single, Ordering::Release);
+    }
+
+    /// Whether the first partition has all keys, as far as this node knows.
     #[inline]
     pub fn is_single_partition(&self) -> bool {
+        self.is_single.load(Ordering::Acquire)
+    }
+
+    /// Whether it has them by the switch of decision 0027, so that the other partitions serve nothing.
+    #[inline]
+    pub fn is_switched(&self) -> bool {
         self.map_epoch().is_single_partition()
     }
 
@@ -382,7 +409,7 @@ impl Routes {
             self.map_epoch_since_ns.fetch_max(now_ns, Ordering::AcqRel);
             let mut known = self.key_maps.write();
             self.map_epoch.fetch_max(map_epoch.0, Ordering::AcqRel);
-            *known = KeyMaps::new(Arc::clone(&known.sharded), self.is_single_partition());
+            self.derive_current(&mut known);
         }
     }
 

@@ -55,8 +55,8 @@ pub(super) struct SlotRange {
 /// All slots in order, adjacent ranges of one master joined.
 pub(super) fn ranges(topology: &Topology) -> Vec<SlotRange> {
     let mut ranges: Vec<SlotRange> = Vec::new();
-    for (slots, partition) in topology.slots.ranges() {
-        let (first, last, master) = (slots.start, slots.end - 1, topology.master(partition));
+    for (slots, _) in topology.shown().ranges() {
+        let (first, last, master) = (slots.start, slots.end - 1, topology.master_of_slot(slots.start));
         match ranges.last_mut() {
             Some(range) if range.master == master => range.last = last,
             _ => ranges.push(SlotRange { first, last, master }),

@@ -47,9 +47,8 @@ fn slots(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     let listed_ns = if context.session.client.is_library("jedis") { LISTED_NS } else { 0 };
     reply.array_header(ranges.len());
     for (range, master) in &ranges {
-        let partition = topology.partition_of(range.first);
         let is_listed =
-            |it: &&Server<'_>| it.is_usable || topology.was_master(it.endpoint, partition, listed_ns, now_ns);
+            |it: &&Server<'_>| it.is_usable || topology.had_slot(it.endpoint, range.first, listed_ns, now_ns);
         let replicas: Vec<&Server<'_>> = shape::replicas(&servers, range.master).filter(is_listed).collect();
         reply.array_header(3 + replicas.len());
         reply.integer(i64::from(range.first));

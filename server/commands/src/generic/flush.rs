@@ -1,8 +1,14 @@
 //! FLUSHALL and FLUSHDB: <https://redis.io/docs/latest/commands/flushall/>
 
+use larder_base::feature_level::FeatureLevel;
+use larder_base::slot_set::SlotSet;
+use larder_engine::exec::cost::{Cost, Estimator, Work};
+use larder_engine::exec::events::Event;
 use larder_engine::flush_counter::note_flush;
+use larder_engine::internal::migration::{each_database, each_key};
 use larder_engine::spec::Databases;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Fanout, Handler};
+use larder_keyspace::changes::{self, ChangeKind};
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -47,6 +53,26 @@ pub static FLUSHDB: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
+/// FLUSHSLOTS slots flushall|flushdb [mode]: a flush at the cluster port, in a partition that also has slots of other
+/// masters. Its first argument is a [`SlotSet`].
+pub static FLUSH_SLOTS: CommandSpec = CommandSpec {
+    name: "flushslots",
+    id: 0xFF39,
+    level: FeatureLevel::ONE_PARTITION,
+    arity: Arity::AtLeast(3),
+    flags: Flags::WRITE,
+    family: Family::Server,
+    since: "internal",
+    summary: "Delete the keys of some slots.",
+    event: Event::Silent,
+    work: Work::Own(Estimator(|_, _, keyspace| keyspace.total_len() as Cost * ITEM_COST)),
+    handler: Handler::WriteAll(flush_slots, Fanout::AllOk),
+    ..CommandSpec::BASE
+};
+
+/// The cost of visiting and removing an item.
+const ITEM_COST: Cost = 200;
+
 /// Checks the mode, which makes no difference: the keys are gone at once, and their memory is always freed in the
 /// background, without holding a lock.
 fn check_mode(args: Args<'_>) -> Result<(), CommandError> {
@@ -69,6 +95,31 @@ fn flush_selected(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBu
     let keys = context.keyspace.len();
     context.changes = Some(keys as u64);
     reclaim::values_later(context.keyspace.clear(), keys);
+    reply.ok();
+    Ok(())
+}
+
+fn flush_slots(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    check_mode(args.from(2))?;
+    let slots = SlotSet::from_bytes(&args[1]).ok_or(CommandError::Syntax)?;
+    let only = (&args[2] != FLUSHALL.name.as_bytes()).then_some(context.keyspace.database());
+    let is_flushed = |database, key: &[u8]| only.is_none_or(|only| only == database) && slots.has_key(key);
+    let mut removed = 0;
+    context.keyspace.void_leases_where(is_flushed);
+    // As after any flush, client-side caches are invalidated as a whole.
+    changes::unrecorded(|| {
+        each_database(&mut context.keyspace, |keyspace, _| {
+            let database = keyspace.database();
+            if only.is_none_or(|only| only == database) {
+                each_key(keyspace, |keyspace, key| removed += u64::from(slots.has_key(key) && keyspace.remove(key)));
+            }
+        });
+    });
+    changes::note(context.keyspace.database(), b"", ChangeKind::Cleared);
+    context.changes = Some(removed);
+    if only.is_none() {
+        note_flush();
+    }
     reply.ok();
     Ok(())
 }

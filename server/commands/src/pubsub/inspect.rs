@@ -95,7 +95,7 @@ fn is_reported(context: &ConnectionContext<'_>, topic: Topic, name: &[u8]) -> bo
         return true;
     }
     let topology = context.node.topology();
-    topology.answers_for(context.session.port.endpoint(topology.me), topology.partition_of(slot_of(name)))
+    topology.has_slot(context.session.port.endpoint(topology.me), slot_of(name))
 }
 
 /// The names that have subscribers and match a pattern, if one is given.

@@ -35,7 +35,7 @@ impl<'a> Reference<'a> {
         if planted(Bug::SearchIgnoresMigration) {
             return Vec::new();
         }
-        // A partition that holds all keys has no ownership.
+        // The version does not matter while one partition holds all keys.
         let last_change = if map.is_single { 0 } else { map.last_change_of(partition) };
         let numbers = [map.version, last_change, is_first.into()].map(u64::to_le_bytes);
         [numbers.as_flattened(), &if map.migrations.is_empty() { Vec::new() } else { map.encode() }].concat()
@@ -47,7 +47,9 @@ impl<'a> Reference<'a> {
     }
 
     pub(super) fn judge(&self, own: Option<&Ownership>) -> Verdict {
-        if own.map_or(0, Ownership::last_change) == self.last_change {
+        if own.map_or(0, Ownership::last_change) == self.last_change
+            || self.last_change == 0 && own.is_some_and(Ownership::owns_all)
+        {
             return Verdict::Same;
         }
         let Some(own) = own.filter(|own| own.map.version > self.version) else { return Verdict::Behind };

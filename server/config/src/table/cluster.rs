@@ -28,10 +28,11 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting(
         "partitions",
         Kind::Integer(1, 4096),
-        "12",
+        "1",
         Start,
         "N",
-        "Initial partitions of a new cluster; they split as it grows",
+        "Initial partitions of a new cluster; they split as it grows. Unless it is set, 12 with keys spread or \
+         on-partition-loss miss",
     ),
     setting(
         "on-partition-loss",
@@ -132,9 +133,8 @@ pub(super) const SETTINGS: &[Setting] = &[
         "auto",
         SharedAtStart,
         "WHERE",
-        "When all keys are merged into one partition. auto: with no more nodes than replicas, when a command needs \
-         keys of several slots or one log is enough for the writes; together: at startup; spread: never by itself, and \
-         commands on several partitions run as distributed transactions",
+        "When all keys are in one partition. auto: with no more nodes than replicas, unless the load is too high; \
+         together: always; spread: never, and commands on several partitions run as distributed transactions",
     ),
     setting(
         "cluster-secret-file",

@@ -60,7 +60,7 @@ impl Holders {
 
 impl CacheSteps {
     fn holders(&self) -> Holders {
-        match self.router.routes.is_single_partition() {
+        match self.router.routes.is_switched() {
             true => Holders { count: 1, scope: Scope::All, stopped: Vec::new() },
             false => {
                 let stopped =

@@ -28,16 +28,8 @@ impl KeyPlacement {
         while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(ROUND).await;
             let Some(this) = this.upgrade() else { return };
-            let is_wanted = this.router.node.settings().get(setting!("affinity-learning")) == "yes"
-                && !this.router.tolerates_loss();
-            let needs_rules = |state: &MetadataState| {
-                state.keys.is_busy
-                    || this.is_saturated.load(Relaxed)
-                    || state.nodes.len() > 1 && !this.wants_one_partition(state)
-            };
-            let state = this.state_if_in_charge().filter(|state| is_wanted && needs_rules(state));
-            let Some(state) = state else {
-                this.has_learned.store(!is_wanted, Relaxed);
+            let Some(state) = this.state_if_in_charge().filter(|state| this.learns_rules(state)) else {
+                this.has_learned.store(!this.may_learn(), Relaxed);
                 learner = None;
                 continue;
             };
@@ -49,6 +41,19 @@ impl KeyPlacement {
             };
             this.has_learned.store(learner.as_ref().is_some_and(Learner::has_seen_enough), Relaxed);
         }
+    }
+
+    fn may_learn(&self) -> bool {
+        self.router.node.settings().get(setting!("affinity-learning")) == "yes"
+            && !self.router.routes.metadata().is_some_and(|metadata| metadata.state().prepares_for_loss())
+    }
+
+    /// Whether the cluster is sharded, or may soon be, and learns its rules.
+    pub(super) fn learns_rules(&self, state: &MetadataState) -> bool {
+        let needs_rules = state.keys.is_busy
+            || self.is_saturated.load(Relaxed)
+            || state.nodes.len() > 1 && !self.wants_one_partition(state);
+        needs_rules && self.may_learn()
     }
 
     async fn collect_samples(&self) -> Samples {

@@ -242,7 +242,7 @@ impl Migrator {
             self.skips_left = left;
             return Some(false);
         }
-        let Some(plan) = state.plan.as_ref().filter(|_| !placement.router.routes.is_single_partition()) else {
+        let Some(plan) = state.plan.as_ref().filter(|_| !placement.router.routes.is_switched()) else {
             return Some(false);
         };
         let result = self.step(placement, state, plan).await;
@@ -275,11 +275,11 @@ impl Migrator {
     ) -> Result<bool, AbortReason> {
         let map = &*placement.router.routes.sharded_map();
         let migrations_max = if self.failures < STALLED_FAILURES { MIGRATIONS_MAX } else { STALLED_MIGRATIONS_MAX };
-        if map.plan_version < plan.version && map.migrations.len() < migrations_max && are_replicated(state, plan, map)
-        {
-            let mut next = KeyMap { plan_version: plan.version, ..map.clone() };
-            next.migrations.push(Migration { layout: plan.layout.clone(), cursor: (PartitionId(0), 0) });
-            Change::begin(placement, map, next.partitions()).await?.commit(next).await?;
+        let due = next_migration(map, plan).filter(|_| map.migrations.len() < migrations_max);
+        if let Some(next) = due.filter(|_| are_replicated(state, plan, map)) {
+            // The partitions of later stages get the map and the feeds now, as all below the highest number need them.
+            let participants = next.partitions().into_iter().chain(plan.layout.partitions()).collect();
+            Change::begin(placement, map, participants).await?.commit(next).await?;
         } else if let Some(last) = map.migrations.last() {
             match map.transfers().first() {
                 Some(&(source, _)) => self.move_range(placement, state, map, last.cursor.max((source, 0))).await?,
@@ -287,8 +287,10 @@ impl Migrator {
                     let (layout, scan_epoch) = (last.layout.clone(), map.scan_epoch.next_multiple_of(2));
                     let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
                     Change::begin(placement, map, map.partitions()).await?.commit(next).await?;
-                    tracing::info!(too_large = map.pins.len(), "keys have migrated");
-                    request_checkpoint(placement);
+                    if map.plan_version == plan.version {
+                        tracing::info!(too_large = map.pins.len(), "keys have migrated");
+                        request_checkpoint(placement);
+                    }
                 }
             }
         } else if map.is_moving_back() {
@@ -379,6 +381,19 @@ impl Migrator {
         change.attempt.patience = Patience { at_least: UNPIN_PATIENCE * self.failures, doublings: self.failures };
         change.transfer(source, &items, next).await.map(|()| true)
     }
+}
+
+/// The map that begins the next stage towards a plan, unless that stage is under way. Only the last stage has the
+/// version of the plan.
+fn next_migration(map: &KeyMap, plan: &LayoutPlan) -> Option<KeyMap> {
+    let layout = (map.plan_version < plan.version).then(|| map.layout.stage_towards(&plan.layout))?;
+    let is_last = layout == plan.layout;
+    if !is_last && map.migrations.last().is_some_and(|last| last.layout == layout) {
+        return None;
+    }
+    let mut next = KeyMap { plan_version: if is_last { plan.version } else { map.plan_version }, ..map.clone() };
+    next.migrations.push(Migration { layout, cursor: (PartitionId(0), 0) });
+    Some(next)
 }
 
 /// The partitions whose nodes all have memory for `bytes` more, or also hold `source`, so that their usage does not

@@ -5,6 +5,7 @@
 //! ```
 
 pub(crate) mod affinity;
+pub(crate) mod choice;
 pub(crate) mod learning;
 pub(crate) mod load;
 pub(crate) mod migration;
@@ -116,7 +117,7 @@ impl KeyPlacement {
     pub async fn until_repaired(&self) -> Result<(), Failure> {
         let may_restore = |state: &Arc<MetadataState>| {
             let had_loss = state.partitions.iter().any(|record| record.last_loss.is_some());
-            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.router.routes.is_single_partition()
+            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.router.routes.is_switched()
         };
         if !self.router.routes.metadata().map(|it| it.state()).as_ref().is_some_and(may_restore) {
             return Ok(());
@@ -305,6 +306,13 @@ impl KeyPlacement {
         state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected))
     }
 
+    /// Whether the split of the only partition has to wait for the affinity groups that are to stay in it.
+    fn awaits_groups(&self, state: &MetadataState) -> bool {
+        let is_empty = || self.router.partition(PartitionId(0)).enter().is_some_and(|it| it.keyspace.total_len() == 0);
+        let is_learning = self.learns_rules(state) && !self.has_learned.load(Relaxed) && !self.keys_stay_spread();
+        !state.uses_switch() && state.has_initial_layout() && is_learning && !is_empty()
+    }
+
     async fn plan_layout(&self, state: &MetadataState) {
         // A change to sharded mode needs all replicas, and a new partition must not start on a node that just failed.
         let (is_complete, is_to_merge) = (self.reaches_all_hosts(state), self.wants_one_partition(state));
@@ -315,6 +323,9 @@ impl KeyPlacement {
             {
                 let _ = self.merge_or_split_keys(false).await;
             }
+            return;
+        }
+        if !is_to_merge && self.awaits_groups(state) {
             return;
         }
         let Some((plan, metadata)) = layout::next_plan(state, is_to_merge).zip(self.router.routes.metadata()) else {

@@ -1,5 +1,5 @@
-//! Changes between sharded mode and single-partition mode, in which the first partition has all keys and no command
-//! needs a distributed transaction.
+//! The switch between sharded mode and single-partition mode (decision 0027), for clusters that were founded with
+//! several partitions.
 
 use super::KeyPlacement;
 use futures::future::BoxFuture;
@@ -9,15 +9,14 @@ use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_config::setting;
 use larder_engine::node::MergeError;
 use larder_metadata::{MetadataState, Refused};
-use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{MergeOutcome, Partition};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// How long a change of mode waits for all partitions to be co-located.
-const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
-const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
+pub(super) const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
 const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
 /// Minimum time between two changes of mode with replicated partitions. Replicas that could not follow are replaced
 /// meanwhile; if keys moved again sooner, a partition could lose the majority of its replicas.
@@ -46,6 +45,9 @@ impl KeyPlacement {
     /// Changes to single-partition mode for a command, unless an operator has ruled that out. Returns whether the
     /// cluster is in that mode now.
     pub async fn merge_keys(&self) -> bool {
+        if let Some(state) = self.state_without_switch() {
+            return state.has_initial_layout() && self.router.routes.is_single_partition();
+        }
         (self.router.routes.is_single_partition() || !self.keys_stay_spread())
             && self.merge_or_split_keys(true).await.is_ok()
     }
@@ -53,6 +55,9 @@ impl KeyPlacement {
     /// [`KeyPlacement::merge_keys`] for a command that can also run as a distributed transaction. If replicas are still
     /// being copied, or the keys have just moved, it returns false at once, and a task changes the mode later.
     pub async fn merge_keys_without_waiting(self: &Arc<Self>) -> bool {
+        if self.state_without_switch().is_some() {
+            return self.router.routes.is_single_partition();
+        }
         if self.router.routes.is_single_partition() {
             return self.merge_keys().await;
         }
@@ -88,6 +93,7 @@ impl KeyPlacement {
         self.router.routes.is_single_partition()
             || (self.is_small() && !plan.is_busy || plan.is_bound())
                 && !self.keys_stay_spread()
+                && self.state_without_switch().is_none()
                 && self.has_initial_layout()
     }
 
@@ -107,6 +113,7 @@ impl KeyPlacement {
     pub(crate) fn wants_one_partition(&self, state: &MetadataState) -> bool {
         state.keys.stay_merged
             || !self.keys_stay_spread()
+                && (state.uses_switch() || !state.prepares_for_loss())
                 && (state.stays_single_partition() || !state.keys.is_busy && !has_outgrown_one_partition(state))
     }
 
@@ -132,15 +139,9 @@ impl KeyPlacement {
         })
     }
 
-    /// Executes LARDER KEYS.
-    pub async fn place_keys(self: &Arc<Self>, word: &[u8], out: &mut ReplyBuffer) {
-        let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-        let (stay_spread, merged) = match word {
-            _ if is("auto") => (false, None),
-            _ if is("spread") => (true, Some(false)),
-            _ if is("together") => (false, Some(true)),
-            _ => return out.error("ERR syntax error"),
-        };
+    /// Records an operator's choice, and switches to that mode. `None` leaves it to the cluster.
+    pub(super) async fn switch_to(self: &Arc<Self>, merged: Option<bool>) -> Result<(), MergeError> {
+        let stay_spread = merged == Some(false);
         let KeyPlan { stay_spread: before, colocating, stay_merged, .. } = self.router.node.key_plan();
         let mut result = self.router.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
         let is_repinned = result.is_ok();
@@ -166,10 +167,7 @@ impl KeyPlacement {
                 }
             }
         }
-        match result {
-            Ok(()) => out.ok(),
-            Err(unmoved) => out.error(&format!("ERR keys stay where they are: {}", unmoved.reason)),
-        }
+        result
     }
 
     /// Co-locates all partitions, then changes to single-partition mode. Returns once the moves are decided.
@@ -190,8 +188,14 @@ impl KeyPlacement {
         let _alone = self.router.mode_lock.write().await;
         let partitions = self.router.routes.partitions().initial();
         let plan = self.router.node.key_plan();
-        if self.router.routes.is_single_partition() == merged && !plan.under_way {
+        if self.router.routes.is_switched() == merged && !plan.under_way {
             return Progress::Done;
+        }
+        if merged && !plan.under_way && self.state_without_switch().is_some() {
+            return match self.router.routes.is_single_partition() {
+                true => Progress::Done,
+                false => Progress::Failed(MergeError { refused: true, reason: Refused::Migrating.to_string() }),
+            };
         }
         if !merged && !plan.under_way && self.router.node.settings().live().stores_notifications() {
             return Progress::Failed(MergeError { refused: true, reason: Refused::EventStream.to_string() });

@@ -79,15 +79,29 @@ impl Router {
         }
     }
 
-    /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.
+    /// Whether a batch was encoded for another mode, so that its keys have moved.
     pub(crate) fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
-        let merged = self.routes.is_single_partition();
         match scope {
-            Scope::Own => merged && !partition.is_first(),
-            Scope::All => !merged,
-            Scope::OwnOnly => merged,
+            Scope::Own => self.routes.is_switched() && !partition.is_first(),
+            Scope::All => !self.routes.is_single_partition(),
+            Scope::OwnOnly => self.routes.is_switched(),
             Scope::Nothing => false,
         }
+    }
+
+    /// Whether this node relies on one partition, although a split has been planned and may have begun.
+    pub(super) fn may_have_missed_split(&self) -> bool {
+        self.routes.is_single_partition() && !self.routes.is_switched() && self.has_pending_plan()
+    }
+
+    /// Whether keys are migrating, or may be without this node's knowledge.
+    pub fn may_be_migrating(&self) -> bool {
+        !self.routes.sharded_map().migrations.is_empty() || self.has_pending_plan()
+    }
+
+    fn has_pending_plan(&self) -> bool {
+        let planned = self.routes.metadata().and_then(|metadata| Some(metadata.state().plan.as_ref()?.version));
+        planned.is_some_and(|version| version > self.routes.sharded_map().plan_version)
     }
 
     /// Completes a change of mode that another task or node started and may have abandoned.

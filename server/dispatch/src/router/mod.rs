@@ -85,7 +85,7 @@ impl Router {
 
     /// The partition that holds the keys of `partition` now.
     pub fn home<'a>(&'a self, partition: &'a Arc<Partition>) -> &'a Arc<Partition> {
-        if self.routes.is_single_partition() { &self.routes.partitions()[0] } else { partition }
+        if self.routes.is_switched() { &self.routes.partitions()[0] } else { partition }
     }
 
     /// The error reply for a command on `slot`.

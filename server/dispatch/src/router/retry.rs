@@ -3,8 +3,9 @@
 //! A refused request was certainly not appended to a log, so it may be repeated until a deadline.
 
 use super::Router;
+use super::key_map::POLL_TIMEOUT;
 use crate::batch::Failure;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::Routes;
 use larder_keyspace::Extent;
 use larder_replication::partition::{Partition, Refusal, Role};
@@ -140,6 +141,9 @@ impl LeaderSearch {
         };
         if self.is_keyed && !self.partition.availability.is_down() && self.partition.extent().is_in_transit() {
             router.complete_merge_or_split().await;
+        }
+        if self.is_keyed && refusal == Refusal::NotLeader(None) && router.may_have_missed_split() {
+            router.env.timeout(POLL_TIMEOUT, router.refresh_key_map(PartitionId(0))).await;
         }
         if let NextStep::Pause(hint) = step {
             if self.is_read && hint.is_none() {

@@ -114,8 +114,7 @@ impl Snapshots {
     /// Makes one attempt. If it `waits` for other transactions, it locks one partition after the other.
     async fn open_exports(&self, waits: bool) -> Result<Vec<Handle>, AbortReason> {
         let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
-        let (mut attempt, is_merged) =
-            (Attempt::begin(&self.resolver, intent), self.router.routes.is_single_partition());
+        let (mut attempt, is_merged) = (Attempt::begin(&self.resolver, intent), self.router.routes.is_switched());
         let (partitions, me, id) = (self.router.routes.partitions(), self.router.routes.me(), attempt.id);
         let handles: Vec<Handle> = (partitions.iter().take(if is_merged {
             1

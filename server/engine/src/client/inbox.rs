@@ -194,7 +194,7 @@ impl Inbox {
 
     /// Makes the client receive the keyspace notifications of the slots that `here` has now, even after they move.
     pub fn follow_slots_of(&self, here: Endpoint, topology: &Topology) {
-        let own = topology.slots.ranges().into_iter().filter(|(_, partition)| topology.answers_for(here, *partition));
+        let own = topology.shown().ranges().into_iter().filter(|(slots, _)| topology.has_slot(here, slots.start));
         self.followed.lock().extend(own.map(|(slots, _)| (slots.start, slots.end)));
     }
 

@@ -197,7 +197,7 @@ fn done(context: &mut Context<'_>, changes: u64, reply: &mut ReplyBuffer) -> Res
 }
 
 /// Selects each database that has items in turn. `visit` also gets their number.
-fn each_database(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, usize)) {
+pub fn each_database(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, usize)) {
     let (selected, all) = (keyspace.database(), keyspace.stats(0));
     for (database, _) in &all {
         keyspace.select(*database);
@@ -207,7 +207,7 @@ fn each_database(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, u
 }
 
 /// Visits the keys of the selected database, which `visit` may remove.
-fn each_key(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, &[u8])) {
+pub fn each_key(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, &[u8])) {
     let mut position = Some(0);
     while let Some(from) = position {
         let mut keys = Vec::new();

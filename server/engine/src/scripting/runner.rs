@@ -582,7 +582,9 @@ fn counts_keys(args: Args<'_>) -> bool {
     args.len() == 1 || args.iter().skip(1).any(has_keys)
 }
 
-/// Whether the partition holds the whole keyspace.
+/// Whether the partition holds the whole keyspace. A tentative script comes from a node that knows of other partitions,
+/// so this one may merely have lost its key map.
 pub fn holds_all(context: &Context<'_>) -> bool {
     context.keyspace.extent() == Extent::All
+        || context.confinement != Confinement::Tentative && context.keyspace.holds_all_at(context.level)
 }

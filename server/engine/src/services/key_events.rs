@@ -79,10 +79,9 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
 
 fn key_slot(node: &dyn NodePort, topology: &Topology, key: &[u8]) -> KeySlot {
     let (slot, ports) = (slot_of(key), [Endpoint::cluster_port(topology.me), Endpoint::replica_port(topology.me)]);
-    let (partition, now_ns) = (topology.partition_of(slot), (node.env().boot_ns)());
+    let now_ns = (node.env().boot_ns)();
     // A new master may learn of the slot later than the former one.
-    let has =
-        |here| topology.answers_for(here, partition) || topology.was_master(here, partition, AGREEMENT_NS, now_ns);
+    let has = |here| topology.has_slot(here, slot) || topology.had_slot(here, slot, AGREEMENT_NS, now_ns);
     KeySlot { slot, is_here: ports.map(has) }
 }
 

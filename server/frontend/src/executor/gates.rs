@@ -268,9 +268,10 @@ fn place_together(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
         // It has the keys of the node that received it, as in Redis Cluster.
         let topology = state.dispatcher.routes.topology();
         let here = state.session.port.endpoint(topology.me);
-        if let Some(partition) = topology.slots.partitions().find(|partition| topology.answers_for(here, *partition)) {
-            let slot = state.map.first_slot(partition);
-            candidate.keys = Keys::OnePartition(Place { slot, partition: state.map.holder(partition) });
+        let mut firsts = topology.shown().ranges().into_iter().map(|(slots, _)| slots.start);
+        if let Some(slot) = firsts.find(|slot| topology.has_slot(here, *slot)) {
+            let partition = state.map.holder(state.map.layout.slots.partition_of(slot));
+            candidate.keys = Keys::OnePartition(Place { slot, partition });
         }
     }
     // All keys of a transaction, and those it watches, are in one slot in sharded mode.

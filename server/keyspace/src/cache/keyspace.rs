@@ -186,6 +186,11 @@ impl Keyspace {
     pub(crate) fn void_leases_of(&mut self, has_left: impl Fn(&[u8]) -> bool) {
         self.own.leases.void_where(|_, key| has_left(key));
     }
+
+    /// Ends the leases of the keys that a flush covers.
+    pub fn void_leases_where(&mut self, is_flushed: impl Fn(DatabaseNo, &[u8]) -> bool) {
+        self.all_mut().for_each(|region| drop(region.leases.void_where(&is_flushed)));
+    }
 }
 
 /// Values for the readers who wait.

@@ -223,6 +223,11 @@ impl Transactions {
         self.is_exclusive() || self.slots.contains_key(&slot)
     }
 
+    /// Whether any key is locked, other than by a range.
+    pub fn has_locked_keys(&self) -> bool {
+        self.is_exclusive() || !self.owners.is_empty()
+    }
+
     pub fn locked_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.owners.keys().map(|key| &**key)
     }

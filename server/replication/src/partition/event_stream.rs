@@ -13,12 +13,11 @@ use larder_engine::exec::effects::Effects;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::spec::table;
-use larder_keyspace::Extent;
 use larder_protocol::{Args, ReplyBuffer};
 
 /// Whether the event stream is enabled and is in this partition. In sharded mode, it may be in another one.
 pub(crate) fn stores_events(state: &PartitionState) -> bool {
-    state.observers.stream.is_some() && state.keyspace.extent() == Extent::All
+    state.observers.stream.is_some() && state.keyspace.holds_all()
 }
 
 /// Appends the matching events from position `from` on to the stream, and records the XADD commands in `effects`.
@@ -120,7 +119,7 @@ mod tests {
         };
         set("early");
         assert_eq!(entries(), 0, "the stream may be in another partition");
-        let shape = KeyspaceShape { extent: Extent::All, map_epoch: PartitionMapEpoch(1), regions: 1 };
+        let shape = KeyspaceShape { extent: larder_keyspace::Extent::All, map_epoch: PartitionMapEpoch(1), regions: 1 };
         partition.lock().keyspace = Keyspace::of_shape(HashSeed::default(), shape);
         set("k");
         set("log");

@@ -151,7 +151,11 @@ impl PartitionState {
         args: larder_protocol::Args<'_>,
     ) -> bool {
         let locks = self.keyspace.transactions();
-        locks.has_locks() && claims::command_conflicts(locks, spec, args, None)
+        let is_locked = || {
+            claims::command_conflicts(locks, spec, args, None)
+                || map.is_single && claims::may_reach_locks(locks, spec, args)
+        };
+        locks.has_locks() && is_locked()
             || self.keyspace.ownership().is_some_and(|own| {
                 !self.agrees_with(map) && claims::command_is_misrouted(own, spec, args, Confinement::Final)
             })

@@ -31,6 +31,9 @@ impl PartitionTable {
     pub fn new(initial: impl Into<Partitions>) -> Arc<Self> {
         let initial = initial.into();
         let bytes_bound = Arc::default();
+        if let [only] = &*initial {
+            only.lock().keyspace.set_born_alone();
+        }
         for partition in initial.iter() {
             partition.set_siblings(&initial);
             partition.footprint.count_in(&bytes_bound);

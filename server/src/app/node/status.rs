@@ -11,7 +11,7 @@ use larder_cluster::reconciler::repair_status;
 use larder_cluster::stats::{AllStats, PeerStats, partition_bytes, recovery_point};
 use larder_config::setting;
 use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
-use larder_metadata::PartitionRecord;
+use larder_metadata::{LayoutPlan, PartitionRecord};
 use larder_replication::partition::{Partition, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,13 +120,16 @@ impl Node {
     }
 
     fn event_stream_trouble(&self) -> Option<String> {
-        let is_stuck = self.settings.live().stores_notifications()
-            && self.dispatcher().is_some_and(|dispatcher| !dispatcher.placement.prefers_merge());
-        is_stuck.then(|| {
+        let dispatcher = self.dispatcher().filter(|_| self.settings.live().stores_notifications())?;
+        let trouble = if !dispatcher.placement.prefers_merge() {
             "notify-keyspace-stream stores no events in sharded mode, so writes are refused from feature level 6 on: \
              run `larder keys together`, or unset it"
-                .to_owned()
-        })
+        } else if Some(self.cluster.state()).is_some_and(|it| has_outgrown_one_partition(&it) && !it.keys.stay_merged) {
+            "notify-keyspace-stream keeps all keys in one partition, so further nodes add no capacity: unset it to split"
+        } else {
+            return None;
+        };
+        Some(trouble.to_owned())
     }
 
     /// Updates the status that this node reports to its peers.
@@ -190,12 +193,14 @@ impl Node {
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
         let trouble = self.unreachable.reason().or_else(|| self.trouble());
         let merged = self.cluster.routes().is_single_partition();
-        let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
+        let stay_spread = state.keys.stay_spread;
+        let colocating = state.keys.colocating || state.keys.stay_merged && !merged && !state.uses_switch();
         let (level, databases) = (Some(state.level), self.database_memory());
         let settings = settings_status(&state, &stats);
         let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().sharded_map());
         state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
-        let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
+        let is_pending = |plan: &&LayoutPlan| !plan.is_reached && map.plan_version < plan.version;
+        let migrating_to = state.plan.as_ref().filter(|plan| is_pending(plan) || !map.migrations.is_empty());
         let recovery_point = recovery_point(&state, &stats, larder_base::clock::unix_ms());
         let load_reports = stats.into_iter().map(|(no, stats)| (no, stats.load_report)).collect();
         ClusterStatus {
@@ -203,7 +208,7 @@ impl Node {
             mirrors: self.clients.mirrors.list(self.env()),
             load_reports,
             groups,
-            migration_percent: map.percent_done().or(is_pending.then_some(0)),
+            migration_percent: migrating_to.map(|plan| map.percent_towards(&plan.layout)),
             unready,
             trouble,
             moves,

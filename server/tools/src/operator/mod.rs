@@ -294,7 +294,7 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
             let cost = remote.status().await.map(|status| format!(": {}", status.cost_of_spreading()));
             format!("keys are spread, and move to all nodes{}", cost.unwrap_or_default())
         }
-        _ => "keys are merged when a command needs several slots, if there are no more nodes than replicas".to_owned(),
+        _ => "keys are in as few partitions as the nodes and the load need".to_owned(),
     };
     match remote.json {
         true => say(json!({ "keys": place })),
@@ -324,6 +324,9 @@ async fn until_single_partition(remote: &mut Remote) -> Outcome {
                 size(moving.bytes_left),
                 when(moving.seconds_left)
             ),
+            _ if let Some(percent) = status.migration_percent => {
+                format!("moving all keys to one partition: {percent} %")
+            }
             _ => "moving all keys to the same nodes".to_owned(),
         });
         tokio::time::sleep(PERIOD).await;

@@ -30,8 +30,7 @@ impl ClusterNode {
             let mut states = self.metadata.subscribe();
             self.request_key_plan(KeyOrder::Colocate(homes)).await?;
             // The caller would mistake an older state for one in which co-location was cancelled.
-            let is_known =
-                |state: &Arc<MetadataState>| state.keys.colocating || state.keys.map_epoch.is_single_partition();
+            let is_known = |state: &Arc<MetadataState>| state.is_single_partition();
             let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(is_known)).await;
             Ok(())
         })

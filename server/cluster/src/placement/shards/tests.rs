@@ -1,8 +1,10 @@
 //! Clusters that grow, shrink and fail, with replicas that move at once.
 
 use super::*;
+use crate::placement::layout::next_plan;
 use crate::planning::record;
 use crate::reconciler::wanted_targets;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, ReplicaId};
 use larder_base::random::SplitMix;
 use larder_base::topology::HostPort;
@@ -17,8 +19,12 @@ struct Model {
 
 impl Model {
     fn new(nodes: u32, has_replica_ports: bool) -> Self {
-        let mut state = MetadataState::default();
-        let settings = Settings { partitions: 12, replicas: 3, hash_seed: [0; 16] };
+        Self::born_with(12, nodes, has_replica_ports)
+    }
+
+    fn born_with(partitions: u16, nodes: u32, has_replica_ports: bool) -> Self {
+        let mut state = MetadataState { level: FeatureLevel::NEWEST, ..MetadataState::default() };
+        let settings = Settings { partitions, replicas: 3, hash_seed: [0; 16] };
         state.apply(MetadataCommand::CreateCluster { id: [1; 20], settings }).unwrap();
         let given = Circumstances { is_placed: true, ..Circumstances::default() };
         let mut model = Self { state, given, has_replica_ports };
@@ -47,6 +53,16 @@ impl Model {
             record.target = target;
         }
         self.step()
+    }
+
+    /// Splits or merges the partitions.
+    fn migrate(&mut self, is_to_merge: bool) -> Vec<(Endpoint, Endpoint)> {
+        let plan = next_plan(&self.state, is_to_merge).unwrap();
+        let reached = MetadataCommand::LayoutReached(plan.version);
+        self.state.apply(MetadataCommand::PlanLayout(plan)).unwrap();
+        let moves = self.place();
+        self.state.apply(reached).unwrap();
+        [moves, self.place()].concat()
     }
 
     fn without(&mut self, absent: &[u32]) -> Vec<(Endpoint, Endpoint)> {
@@ -88,6 +104,26 @@ fn only_the_node_that_joins_gains_slots_and_only_the_drained_one_loses_any() {
     let mut model = Model::new(4, false);
     assert!(model.drain(2).iter().all(|(old, _)| *old == at(2)));
     assert_eq!(model.counts(), [4; 3]);
+}
+
+#[test]
+fn a_cluster_of_one_partition_shows_all_nodes_and_moves_slots_only_for_them() {
+    let mut model = Model::born_with(1, 3, true);
+    assert_eq!(model.counts(), [4; 3]);
+    assert_eq!([model.migrate(false), model.migrate(true)], [[], []]);
+    assert_eq!(model.without(&[2]), [(at(2), beside(3)); 4]);
+    model.without(&[]);
+    assert_eq!(model.join(4), []);
+    assert_eq!(Vec::from_iter(model.migrate(false).into_iter().map(|(_, new)| new)), [at(4); 3]);
+    assert_eq!(Vec::from_iter(model.drain(2).into_iter().map(|(old, _)| old)), [at(2); 3]);
+    assert_eq!((model.migrate(true), model.counts()), (Vec::new(), vec![4; 3]));
+}
+
+#[test]
+fn nodes_without_keys_get_slots_while_the_keys_stay_together() {
+    let mut model = Model::born_with(1, 3, false);
+    model.state.keys.stay_merged = true;
+    assert_eq!(Vec::from_iter(model.join(4).into_iter().map(|(_, new)| new)), [at(4); 3]);
 }
 
 #[test]

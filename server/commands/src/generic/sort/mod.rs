@@ -12,7 +12,7 @@ use larder_keyspace::collections::list::{End, ListRef};
 use larder_keyspace::collections::listpack::{Element, Text};
 use larder_keyspace::collections::set::SetRef;
 use larder_keyspace::collections::sorted_set::SortedSetRef;
-use larder_keyspace::{DetachedCollection, Extent, ValueRef};
+use larder_keyspace::{DetachedCollection, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use pattern::Pattern;
 use std::ops::Range;
@@ -256,7 +256,7 @@ fn select<'k>(
 }
 
 fn run(stores: bool, context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let is_spread = context.keyspace.extent() != Extent::All;
+    let is_spread = !context.keyspace.holds_all_at(context.level);
     let mut options = Options::parse(stores, is_spread.then_some(&args[1]), args.from(2))?;
     context.read(&args[1]);
     let shown = select(context, &args[1], &mut options)?;

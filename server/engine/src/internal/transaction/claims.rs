@@ -14,6 +14,7 @@ use crate::spec::key_positions::{can_find_keys, key_positions};
 use crate::spec::table::FIRST_INTERNAL_ID;
 use crate::{CommandSpec, Handler};
 use larder_base::planted::{Bug, planted};
+use larder_keyspace::Scope;
 use larder_keyspace::key_map::Ownership;
 use larder_keyspace::transactions::{LockMode, TransactionId, Transactions};
 use larder_protocol::{Args, Flags, KeySpec, Slot, slot_of};
@@ -112,7 +113,7 @@ pub fn command_is_misrouted(own: &Ownership, spec: &CommandSpec, args: Args<'_>,
 /// [`command_is_misrouted`] for any command of a sub-batch.
 #[inline]
 pub fn is_misrouted(own: Option<&Ownership>, batch: &[u8]) -> bool {
-    own.is_some_and(|own| any_misrouted(own, batch))
+    own.is_some_and(|own| !own.owns_all() && any_misrouted(own, batch))
 }
 
 fn any_misrouted(own: &Ownership, batch: &[u8]) -> bool {
@@ -148,6 +149,11 @@ pub fn command_conflicts(locks: &Transactions, spec: &CommandSpec, args: Args<'_
     })
 }
 
+/// Whether a command that may use undeclared keys could meet a locked one, in a partition that holds all keys.
+pub fn may_reach_locks(locks: &Transactions, spec: &CommandSpec, args: Args<'_>) -> bool {
+    locks.has_locked_keys() && is_open(spec, args)
+}
+
 /// Whether a sub-batch may touch what is locked. A step of a transaction exempts the commands behind it from that
 /// transaction's lock.
 #[inline]
@@ -161,7 +167,9 @@ fn any_conflict(locks: &Transactions, batch: &[u8]) -> bool {
         if is_prepare(command.spec) || [COMMIT.id, APPLY.id, ABORT.id].contains(&command.spec.id) {
             own = TransactionId::from_bytes(&command.args[1]);
         }
-        if command_conflicts(locks, command.spec, command.args, own) {
+        if command_conflicts(locks, command.spec, command.args, own)
+            || command.options.scope == Scope::All && may_reach_locks(locks, command.spec, command.args)
+        {
             return true;
         }
     }
@@ -190,11 +198,7 @@ impl Access {
                 }
                 _ if planted(Bug::ChangesPassLocks) && command.spec.id == LIST_CHANGES_ID => Self::Other,
                 _ if planted(Bug::SearchPassesLocks) && command.spec.id == SEARCH_STEP_ID => Self::Other,
-                Handler::ReadAll(..) | Handler::Scan(..)
-                    if command.options.scope == larder_keyspace::Scope::OwnOnly =>
-                {
-                    Self::Lists
-                }
+                Handler::ReadAll(..) | Handler::Scan(..) if command.options.scope == Scope::OwnOnly => Self::Lists,
                 _ => Self::Other,
             };
         }

@@ -3,32 +3,32 @@
 
 use super::distributed::Occasion;
 use super::redirects::ClusterView;
+use super::shown_slots::ShownSlots;
 use super::{Runner, key_listing};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_base::shards::{FORMER_MASTER_NS, HISTORY_NS};
 use larder_commands::generic::bless::BlessedScan;
-use larder_commands::generic::cluster_scan::ClusterScan;
+use larder_commands::generic::dbsize::DBSIZE;
 use larder_commands::generic::flush::is_flushall;
-use larder_commands::generic::scan::SCAN;
-use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_commands::search::drop_flushed;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::Failure;
 use larder_dispatch::fragments::Fragment;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::scan_step::{parse_step, scan_count, scan_step};
 use larder_engine::client::PortKind;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::Scan;
 use larder_engine::spec::blocking::is_null;
-use larder_engine::spec::lookup::{CommandEntry, Lookup};
+use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Family, Fanout, Handler};
-use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::Role;
 use std::sync::Arc;
+
+/// How often RANDOMKEY draws from a partition that also has the keys of other masters.
+const DRAWS_MAX: usize = 32;
 
 impl Runner {
     pub async fn everywhere(
@@ -56,7 +56,11 @@ impl Runner {
         }
         let none_moves = dispatcher.router.mode_lock.read().await;
         let (mark, mut suspension) = (out.len(), None);
-        let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
+        // A port of a settled cluster does not depend on partitions elsewhere.
+        let needs_still_keys = match entry.spec.handler {
+            Handler::ReadAll(..) if is_cluster_wide => true,
+            _ => !entry.is_scan() && self.follows_shown_slots(entry) && dispatcher.router.may_be_migrating(),
+        };
         let (mut has_migrated, mut lost_histories) = (false, 0);
         loop {
             self.refuse_in_outage(entry)?;
@@ -72,7 +76,11 @@ impl Runner {
             };
             match result {
                 // Another node has changed the mode meanwhile.
-                Err(Rejection::KeysMoved) if self.cached.map.is_single != dispatcher.routes.is_single_partition() => {}
+                Err(Rejection::KeysMoved) if self.cached.map.is_single != dispatcher.routes.is_single_partition() => {
+                    drop((suspension, none_moves));
+                    out.truncate(mark);
+                    return Box::pin(self.everywhere(entry, args, out)).await;
+                }
                 // A key that migrates between the answers of two partitions is missed, or counted twice.
                 Ok(()) if needs_still_keys && self.current_key_map().await?.version != self.cached.map.version => {
                     has_migrated = true
@@ -115,14 +123,14 @@ impl Runner {
         result
     }
 
-    async fn current_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
+    pub(super) async fn current_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
         if self.cached.map.is_single {
             return Ok(self.dispatcher.routes.key_map());
         }
         self.fetch_key_map().await
     }
 
-    async fn fetch_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
+    pub(super) async fn fetch_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
         let map = self.dispatcher.router.current_key_map().await;
         self.read_clocks();
         map.map_err(|failure| self.dispatcher.router.rejection(failure, 0))
@@ -146,7 +154,9 @@ impl Runner {
     pub async fn persist_flush(&mut self) {
         self.recorder.stop();
         let leads = |id: &PartitionId| self.dispatcher.partition(*id).leads();
-        let is_local = self.cluster.is_some() && self.own_partitions(FORMER_MASTER_NS).iter().all(leads);
+        let shown = self.shown_slots(FORMER_MASTER_NS).map(|shown| shown.partitions);
+        let flushed = shown.unwrap_or_else(|| self.own_partitions(FORMER_MASTER_NS));
+        let is_local = self.cluster.is_some() && flushed.iter().all(leads);
         self.dispatcher.node.persist_flush(!is_local).await;
         self.read_clocks();
     }
@@ -160,20 +170,17 @@ impl Runner {
         match entry.spec.handler {
             Handler::ReadAll(run, Fanout::Any) => self.any(entry, run, args, out).await,
             Handler::ReadAll(run, fanout) | Handler::WriteAll(run, fanout) => {
-                let fragments: Vec<Fragment> =
-                    self.scope(entry).into_iter().map(|id| self.fragment(id, args)).collect();
-                if entry.is_write() {
-                    fragments.iter().for_each(|fragment| self.written.mark(fragment.partition));
+                let (mark, mut scope) = (out.len(), self.scope(entry));
+                let shown = self.shown(entry).filter(|shown| !shown.shared.is_empty());
+                if let Some(shown) = shown.as_ref().filter(|_| entry.is_write()) {
+                    if !Box::pin(self.flush_shared(entry, args, shown, out)).await? {
+                        return Ok(());
+                    }
+                    scope.retain(|id| !shown.shared.contains(id));
                 }
-                if key_listing::needs_histories(self, entry, &fragments) {
-                    return Box::pin(key_listing::answer(self, entry, run, &fragments, out)).await;
-                }
-                let results = self.run_fragments(entry, run, &fragments).await;
-                if !entry.spec.once_everywhere && results.iter().any(|result| matches!(result, Err(Failure::KeysMoved)))
-                {
-                    return Err(Rejection::KeysMoved);
-                }
-                self.dispatcher.router.merge(fanout, entry.is_write(), fragments, results, out).await
+                self.ask_each(entry, run, fanout, &scope, args, out).await?;
+                shown.inspect(|shown| shown.filter_list(mark, out));
+                Ok(())
             }
             Handler::Scan(_, Scan::Cluster) => self.scan_cluster(entry, args, out).await,
             Handler::Scan(_, Scan::Blessed) => self.scan(entry, None, BlessedScan::of(args).args(), out).await,
@@ -182,19 +189,51 @@ impl Runner {
         }
     }
 
+    /// Runs a command in whole partitions, and combines their replies.
+    async fn ask_each(
+        &mut self,
+        entry: &'static CommandEntry,
+        run: DataFn,
+        fanout: Fanout,
+        partitions: &[PartitionId],
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let fragments: Vec<Fragment> = partitions.iter().map(|id| self.fragment(*id, args)).collect();
+        if entry.is_write() {
+            partitions.iter().for_each(|id| self.written.mark(*id));
+        }
+        if key_listing::needs_histories(self, entry, &fragments) {
+            return Box::pin(key_listing::answer(self, entry, run, &fragments, out)).await;
+        }
+        let results = self.run_fragments(entry, run, &fragments).await;
+        // A single partition has refused the command as a whole.
+        let may_repeat = !entry.spec.once_everywhere || partitions.len() == 1;
+        if may_repeat && results.iter().any(|result| matches!(result, Err(Failure::KeysMoved))) {
+            return Err(Rejection::KeysMoved);
+        }
+        self.dispatcher.router.merge(fanout, entry.is_write(), fragments, results, out).await
+    }
+
+    /// Whether a command covers the slots that are shown at its port. DBSIZE counts whole partitions instead, which
+    /// takes constant time.
+    fn follows_shown_slots(&self, entry: &CommandEntry) -> bool {
+        port_of(entry, self.session.port) != PortKind::Client
+            && entry.spec.id != DBSIZE.id
+            && self.cluster.as_ref().is_some_and(|view| view.topology.shards.ranges.is_some())
+    }
+
+    pub(super) fn shown(&self, entry: &CommandEntry) -> Option<ShownSlots> {
+        self.follows_shown_slots(entry).then(|| self.shown_slots(former_ns(entry)))?
+    }
+
     /// The partitions in the connection's scope, in order. In single-partition mode, only the first one has any.
-    fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
+    pub(super) fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
         if port_of(entry, self.session.port) == PortKind::Client {
             let count = if self.cached.map.is_single { 1 } else { self.cached.map.partition_count() };
             return (0..count).map(PartitionId).collect();
         }
-        self.own_partitions(match () {
-            // A client that goes node by node would otherwise miss the slots that move meanwhile.
-            () if entry.is_scan() => HISTORY_NS,
-            // As long as a former master serves its slots, its clients have no reason to look for the new one.
-            () if entry.is_write() => FORMER_MASTER_NS,
-            () => 0,
-        })
+        self.shown(entry).map_or_else(|| self.own_partitions(former_ns(entry)), |shown| shown.partitions)
     }
 
     /// The partitions that a cluster client sees at its port, or has seen there less than `age_ns` ago.
@@ -205,7 +244,7 @@ impl Runner {
         (0..count).map(PartitionId).filter(|id| topology.answers_for(*here, *id) || was_own(*id)).collect()
     }
 
-    fn fragment(&self, partition: PartitionId, args: Args<'_>) -> Fragment {
+    pub(super) fn fragment(&self, partition: PartitionId, args: Args<'_>) -> Fragment {
         let slot = self.cached.map.first_slot(partition);
         Fragment { partition, slot, keys: Vec::new(), command: Commands::one(args.iter()) }
     }
@@ -219,14 +258,24 @@ impl Runner {
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        let (shown, mut has_met_others) = (self.shown(entry), false);
         for id in self.weighted_order(entry) {
-            let fragments = [self.fragment(id, args)];
-            let result = self.run_fragments(entry, run, &fragments).await.pop().unwrap_or(Ok(Bytes::new()));
-            let reply = result.map_err(|failure| self.dispatcher.router.rejection(failure, fragments[0].slot))?;
-            if !is_null(&reply) {
-                out.raw(&reply);
-                return Ok(());
+            for _ in 0..DRAWS_MAX {
+                let fragments = [self.fragment(id, args)];
+                let result = self.run_fragments(entry, run, &fragments).await.pop().unwrap_or(Ok(Bytes::new()));
+                let reply = result.map_err(|failure| self.dispatcher.router.rejection(failure, fragments[0].slot))?;
+                if is_null(&reply) {
+                    break;
+                }
+                if reply.starts_with(b"-") || shown.as_ref().is_none_or(|shown| shown.has_encoded(&reply)) {
+                    out.raw(&reply);
+                    return Ok(());
+                }
+                has_met_others = true;
             }
+        }
+        if has_met_others {
+            return Box::pin(self.any_by_scan(entry, out)).await;
         }
         out.null();
         Ok(())
@@ -258,129 +307,17 @@ impl Runner {
         order.sort_by(|(a, _), (b, _)| a.total_cmp(b));
         order.into_iter().map(|(_, id)| id).collect()
     }
-
-    /// The cursor for a scan that has reached `end`, behind the known partitions: 0, unless keys have migrated past it.
-    async fn last_cursor(&mut self, port: PortKind, cursor: ScanCursor, end: PartitionId) -> Result<u64, Rejection> {
-        /// Keeps a client from spinning while it waits for the end of a migration.
-        const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
-        let has_plan = self.dispatcher.routes.metadata().is_some_and(|metadata| metadata.state().plan.is_some());
-        let map = match port {
-            // The scan of a node does not depend on partitions elsewhere.
-            PortKind::Cluster | PortKind::Replica => self.dispatcher.routes.key_map(),
-            // This node may have learned of a merge before the migration that preceded it.
-            _ if has_plan => self.fetch_key_map().await?,
-            _ => self.current_key_map().await?,
-        };
-        let initial = map.layout.slots.initial;
-        if end.0 < map.partition_count() && !self.cached.map.is_single {
-            return Ok(cursor.with_epoch(initial).at(end, initial, 0));
-        }
-        if !cursor.may_have_missed(&map) {
-            return Ok(0);
-        }
-        if !map.is_moving_back() {
-            return Ok(cursor.rewound().with_epoch(initial).under(&map).at(PartitionId(0), initial, 0));
-        }
-        (self.dispatcher.env.sleep)(PAUSE).await;
-        Ok(cursor.with_epoch(initial).at(end, initial, 0))
-    }
-
-    /// CLUSTERSCAN: a SCAN of all partitions that may have the keys.
-    async fn scan_cluster(
-        &mut self,
-        entry: &'static CommandEntry,
-        args: Args<'_>,
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        let Some(call) = ClusterScan::begin(args, out) else { return Ok(()) };
-        // Once keys have migrated, those of a slot may be in any partition.
-        let slot = call.slot.filter(|_| self.cached.map.version == 0);
-        let only = slot.map(|slot| PartitionId::of_slot(slot, self.cached.map.layout.slots.initial));
-        let mut scanned = ReplyBuffer::default();
-        self.scan(entry, only, call.scan(), &mut scanned).await?;
-        call.finish(scanned.as_slice(), out);
-        Ok(())
-    }
-
-    /// SCAN: steps through the partitions in the scope of `caller` in order, or `only` through one of them.
-    async fn scan(
-        &mut self,
-        caller: &'static CommandEntry,
-        only: Option<PartitionId>,
-        args: Args<'_>,
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        let scan = Lookup::global().named(SCAN.name).zip(SCAN.handler.data());
-        let (entry, (run, _)) = scan.ok_or(Rejection::UnknownCommand)?;
-        let cursor = args.get(1).and_then(ScanCursor::parse).ok_or(Rejection::InvalidCursor)?;
-        let (cursor, initial) = (cursor.under(&self.cached.map), self.cached.map.layout.slots.initial);
-        let partitions = if self.cached.map.is_single { initial } else { self.cached.map.partition_count() };
-        let (mut id, mut from) = (cursor.partition(initial), cursor.position);
-        let mut scope = self.scope(caller);
-        if cursor.position != 0 {
-            // The scan started before this node restarted.
-            scope.push(self.cached.map.holder(id));
-        }
-        let count = scan_count(args);
-        let (mut found, mut keys, mut position) = (0, Vec::new(), from);
-        // If the cursor cannot express the new position, the scan goes on at once.
-        while id.0 < partitions && (found < count || position != from || !cursor.may_stop_between_partitions()) {
-            // In single-partition mode, the first partition holds this one's keys, and the upper bits of a position
-            // select the region.
-            let holder = self.cached.map.holder(id);
-            let among =
-                |id: PartitionId| if self.cached.map.is_single { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
-            if scope.contains(&holder) && only.is_none_or(|only| only == id) {
-                let left = (found > 0).then(|| count.saturating_sub(found).max(1));
-                let command = scan_step(args, among(id) | position, left);
-                let fragment = Fragment { command, ..self.fragment(holder, Args::new(&[], &[])) };
-                let result = self.run_fragments(entry, run, std::slice::from_ref(&fragment)).await.pop();
-                let reply = result.unwrap_or(Ok(Bytes::new()));
-                let reply = reply.map_err(|failure| self.dispatcher.router.rejection(failure, fragment.slot))?;
-                if reply.first() == Some(&b'-') {
-                    out.raw(&reply);
-                    return Ok(());
-                }
-                let step = parse_step(&reply).ok_or(Rejection::Malformed)?;
-                found += step.count;
-                keys.extend_from_slice(step.keys);
-                position = step.position & ((1 << Keyspace::SCAN_BITS) - 1);
-                if self.cached.map.is_single {
-                    let next = PartitionId((step.position >> Keyspace::SCAN_BITS) as u16);
-                    let next = if step.position == 0 { PartitionId(partitions) } else { next };
-                    if next != id {
-                        (id, from) = (next, 0);
-                        if position == 0 {
-                            continue;
-                        }
-                    }
-                }
-                if position != 0 {
-                    if cursor.makes_progress(from, position) {
-                        break;
-                    }
-                    continue;
-                }
-            }
-            id.0 += 1;
-            (from, position) = (0, 0);
-        }
-        let port = port_of(caller, self.session.port);
-        let next = match id.0 < partitions {
-            true => cursor.at(id, initial, position),
-            false => self.last_cursor(port, cursor, id).await?,
-        };
-        write_page(next, found, &keys, out);
-        Ok(())
-    }
 }
 
-/// The reply of SCAN, with so many encoded keys.
-fn write_page(cursor: u64, count: usize, keys: &[u8], out: &mut ReplyBuffer) {
-    out.array_header(2);
-    out.bulk(cursor.to_string().as_bytes());
-    out.array_header(count);
-    out.raw(keys);
+/// For how long a command at the cluster port still covers the slots that have left it.
+fn former_ns(entry: &CommandEntry) -> u64 {
+    match () {
+        // A client that goes node by node would otherwise miss the slots that move meanwhile.
+        () if entry.is_scan() => HISTORY_NS,
+        // As long as a former master serves its slots, its clients have no reason to look for the new one.
+        () if entry.is_write() => FORMER_MASTER_NS,
+        () => 0,
+    }
 }
 
 /// The port whose routing rules apply to a command.

@@ -211,7 +211,7 @@ impl Runner {
     }
 
     /// The options of a fragment. A command for all partitions must see only each partition's own keys.
-    fn options_for(&self, entry: &CommandEntry) -> CommandOptions {
+    pub(super) fn options_for(&self, entry: &CommandEntry) -> CommandOptions {
         let options = self.options();
         let each = entry.is_everywhere() && !self.cached.map.is_single;
         CommandOptions { scope: if each { Scope::OwnOnly } else { options.scope }, ..options }

@@ -9,6 +9,8 @@ mod migrate;
 mod migrate_target;
 pub(super) mod redirects;
 pub(super) mod reply_window;
+mod scan;
+mod shown_slots;
 mod tracking;
 
 use super::recorder::{Completion, Recorder};

@@ -6,6 +6,7 @@ use crate::partition::{Refusal, Replies, SubBatchOutcome};
 use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
+use larder_engine::exec::encoded_batch;
 use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::transaction::claims;
 use larder_engine::spec::blocking;
@@ -325,10 +326,12 @@ impl Waiters {
         }
     }
 
-    /// Refuses the commands whose keys have migrated, each once it has no attempt in progress.
+    /// Refuses the commands whose keys have migrated, or that need all keys, each once it has no attempt in progress.
     pub fn dismiss_misrouted(&mut self, keyspace: &mut Keyspace) {
         let Some(own) = keyspace.ownership().filter(|own| own.map.version != self.map_version) else { return };
-        let misrouted = self.waiting.iter().filter(|(_, waiter)| claims::is_misrouted(Some(own), &waiter.wanted.batch));
+        let is_misrouted =
+            |batch: &[u8]| !keyspace.serves(encoded_batch::scope(batch)) || claims::is_misrouted(Some(own), batch);
+        let misrouted = self.waiting.iter().filter(|(_, waiter)| is_misrouted(&waiter.wanted.batch));
         let misrouted: Vec<(u64, bool)> = misrouted.map(|(id, waiter)| (*id, waiter.under_way)).collect();
         if misrouted.is_empty() {
             self.map_version = own.map.version;
