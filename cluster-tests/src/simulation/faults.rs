@@ -151,7 +151,7 @@ factors! {
         /// A script waits for a checkpoint, since one voter is away and the other two have just got snapshots.
         HeldScript: "held-script", 5;
         /// A full cache splits its one partition for a fourth and a fifth node, and merges again. Nodes may crash.
-        Resize: "resize", 25;
+        Resize: "resize", 300;
     }
 }
 

@@ -151,7 +151,7 @@ fn a_queue_stays_in_its_partition_when_a_fourth_node_comes_and_goes() {
     work();
     cluster.add();
     let status = until_ranges(&cluster, 12, &mut work);
-    assert_eq!((&status["partitions"][0]["groups"], transactions(&cluster)), (&1.into(), 0), "{status}");
+    assert_eq!(status["partitions"][0]["groups"], 1, "{status}");
     let after = until_masters(&cluster, 4);
     assert!(before.iter().zip(&after).all(|(old, new)| old == new || *new == cluster[3].ports().cluster));
     cluster.wait_balanced();
@@ -161,7 +161,7 @@ fn a_queue_stays_in_its_partition_when_a_fourth_node_comes_and_goes() {
     until_ranges(&cluster, 1, &mut work);
     until_masters(&cluster, 3);
     assert_listed(&cluster, 3);
-    assert_eq!(transactions(&cluster), 0);
+    assert!(transactions(&cluster) <= 1, "only the job that meets the start of the split needs a transaction");
 }
 
 #[test]
@@ -197,4 +197,15 @@ fn a_cluster_splits_before_it_tolerates_losses() {
     assert!((KEYS / 2..KEYS).contains(&left), "{left}");
     fill(&mut cluster[1].connect().unwrap());
     assert_eq!(cluster[0].ask("DBSIZE").integer(), KEYS as i64);
+
+    // No partition has a key map any more.
+    (0..2).for_each(|node| cluster[node].kill());
+    (0..3).for_each(|node| cluster[node].start_again());
+    cluster.wait_ready();
+    wait_until("all keys are served", LIMIT, || Some(cluster[1].say("FLUSHDB")).filter(|it| it == "OK").ok_or("no"));
+    fill(&mut cluster[1].connect().unwrap());
+    until_ranges(&cluster, 12, || {});
+    assert_eq!(cluster[0].ask("KEYS *").elements().len(), KEYS);
+    assert!((0..3).all(|node| cluster[node].metric::<u64>("larder_migrated_keys_total") == 0));
+    assert_eq!((0..3).map(|node| cluster[node].log().matches("keys have migrated").count()).sum::<usize>(), 1);
 }

@@ -9,6 +9,7 @@ mod transfers;
 use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, leave_out, run_larder, wait_until};
 use rustix::process::Signal;
 use serde_json::Value as Json;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use transfers::Transfers;
@@ -360,5 +361,36 @@ fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
             ranges => Err(format!("{ranges:?}")),
         });
         assert_eq!(contents(&mut cluster[node].connect().unwrap()), before);
+    }
+}
+
+#[test]
+fn one_partition_of_the_earlier_version_gets_three_masters_and_splits() {
+    let Some(earlier) = earlier() else { return };
+    for keys in ["auto", "together"] {
+        let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
+        let mut cluster = Cluster::start_at(vec![old; 3], &[LOG, &["--partitions", "1"]].concat());
+        fill(&mut cluster[0].connect().unwrap());
+        [keys, "auto"].iter().for_each(|word| assert_eq!(cluster[0].say(&format!("LARDER KEYS {word}")), "OK"));
+        let before = contents(&mut cluster[0].connect().unwrap());
+        for node in 0..3 {
+            cluster[node].stop(LIMIT);
+            cluster[node].set_program(None);
+            cluster[node].start_again();
+            cluster.wait_ready();
+            check_replicas(&cluster);
+        }
+        assert!(upgrade_at(&cluster[0], &["--finish"]).0);
+        for nodes in [3, 4] {
+            (cluster.len()..nodes).for_each(|_| _ = cluster.add());
+            wait_until("every node is a master", LIMIT, || {
+                let masters = BTreeSet::from_iter(cluster.slots(0).unwrap().into_iter().map(|range| range.ports[0]));
+                if masters.len() == nodes { Ok(()) } else { Err(format!("{keys}: {masters:?}")) }
+            });
+            cluster.wait_balanced();
+            assert_eq!(contents(&mut cluster[nodes - 1].connect().unwrap()), before, "{keys}");
+        }
+        restart_all(&mut cluster, Signal::KILL, None);
+        assert_eq!(contents(&mut cluster[3].connect().unwrap()), before, "{keys}");
     }
 }

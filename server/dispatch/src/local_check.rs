@@ -60,7 +60,7 @@ pub fn check_local(
 ) -> Result<Cost, NotLocal> {
     let may_answer = match state.role {
         // Keys may have moved since the caller chose the partition.
-        _ if !state.keyspace.serves(work.scope()) && !planted(Bug::EmptiedAnswers) => false,
+        _ if !state.serves(work.scope()) && !planted(Bug::EmptiedAnswers) => false,
         Role::Solo if work.writes() && state.is_solo_on_full_disk() && work.needs_disk_space(state) => {
             return Err(NotLocal::Refused(Refusal::DiskFull));
         }

@@ -106,8 +106,10 @@ impl KeyMap {
         }
         let tag = hash_tag(key);
         self.migrations.iter().fold(self.layout.partition_of(tag, slot), |from, Migration { layout, cursor }| {
-            let has_moved = from < cursor.0 || from == cursor.0 && self.position(key) < cursor.1;
-            if has_moved { layout.partition_of(tag, slot) } else { from }
+            let (to, has_moved) = (layout.partition_of(tag, slot), || {
+                from < cursor.0 || from == cursor.0 && self.position(key) < cursor.1
+            });
+            if to != from && has_moved() { to } else { from }
         })
     }
 

@@ -89,8 +89,8 @@ impl MetadataState {
 
     /// Why `on-partition-loss miss` cannot take effect in this cluster, if it cannot.
     ///
-    /// A partition that restarts empty has lost its key map, and would accept keys that have migrated away. So this
-    /// mode and migrations exclude each other.
+    /// A partition that restarts empty has lost its key map, and would accept keys that have migrated away. So no
+    /// key migrates in this mode, and nodes take the layout from the plan.
     pub fn loss_obstacle(&self) -> Option<&'static str> {
         match () {
             () if self.replicas() != 1 => Some("a cluster with --replicas 1"),

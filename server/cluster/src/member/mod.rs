@@ -237,7 +237,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         self.replicas.resume_all(&self.metadata.state()).await;
         loop {
             let state = self.metadata.state();
-            self.routes.observe_level(state.level);
+            self.routes.observe_metadata(&state);
             self.routes.partitions().grow_to(state.partitions.len());
             for (id, assignment) in Assignment::all(&state, self.me) {
                 self.replicas.follow(id, &assignment).await;

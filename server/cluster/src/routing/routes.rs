@@ -11,7 +11,7 @@ use larder_base::topology::Topology;
 use larder_engine::internal::request_id::RequestId;
 use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::TransactionId;
-use larder_metadata::MetadataPort;
+use larder_metadata::{MetadataPort, MetadataState};
 use larder_persist::wal::Wal;
 use larder_replication::partition::{OutcomeTracker, Partition, PartitionTable, Role};
 use parking_lot::RwLock;
@@ -275,7 +275,7 @@ impl Routes {
 
     #[must_use]
     pub fn with_metadata(mut self, metadata: Arc<dyn MetadataPort>) -> Self {
-        self.observe_level(metadata.state().level);
+        self.observe_metadata(&metadata.state());
         self.metadata = Some(metadata);
         self
     }
@@ -362,11 +362,24 @@ impl Routes {
         }
     }
 
-    /// Records the cluster's feature level.
-    pub fn observe_level(&self, level: FeatureLevel) {
+    /// Records what the metadata state says about the key map.
+    pub fn observe_metadata(&self, state: &MetadataState) {
+        // Under `on-partition-loss miss`, any partition may have lost its map, and the layout is fixed. The plan stands
+        // in for the map, so that no key is sent to a former partition, and none migrates again.
+        if let Some(plan) = state.plan.as_ref().filter(|_| state.tolerates_loss() && self.key_map_version() == 0) {
+            let (layout, changed_at) = (plan.layout.clone(), plan.layout.partitions().map(|id| (id, 1)).collect());
+            let initial = KeyMap::clone(&self.sharded_map());
+            self.observe_key_map(&Arc::new(KeyMap {
+                version: 1,
+                plan_version: plan.version,
+                layout,
+                changed_at,
+                ..initial
+            }));
+        }
         let mut known = self.key_maps.write();
-        if level > known.level {
-            known.level = level;
+        if state.level > known.level {
+            known.level = state.level;
             self.derive_current(&mut known);
         }
     }

@@ -150,7 +150,11 @@ pub(super) fn step_from_cursor(
     let (own, partitions) =
         tagged_partition(context, page.options.pattern).unwrap_or((PartitionId(0), context.keyspace.regions()));
     let cursor = match context.keyspace.ownership() {
-        Some(ownership) => cursor.under(&ownership.map),
+        // A merge has moved keys behind the cursor.
+        Some(own) if own.owns_all() && cursor.under(&own.map).may_have_missed(&own.map) => {
+            cursor.rewound().under(&own.map)
+        }
+        Some(own) => cursor.under(&own.map),
         // The keys of that partition have been merged since.
         None if cursor.is_in_added(partitions) => cursor.rewound(),
         None => cursor,
@@ -189,6 +193,8 @@ fn tagged_partition(context: &Context<'_>, pattern: Option<&[u8]>) -> Option<(Pa
 mod tests {
     use super::*;
     use crate::testing::Bench;
+    use larder_keyspace::key_map::{KeyMap, Ownership};
+    use std::sync::Arc;
 
     #[test]
     fn every_key_is_met() {
@@ -210,6 +216,16 @@ mod tests {
         seen.sort();
         seen.dedup();
         assert_eq!((seen.len(), steps), (100, 15));
+    }
+
+    #[test]
+    fn a_script_scans_again_after_a_merge() {
+        let (mut bench, sharded) = (Bench::new(), KeyMap { version: 1, ..KeyMap::initial(1, Default::default()) });
+        bench.run("SET k v");
+        let cursor = ScanCursor::parse(b"0").unwrap().under(&sharded).at(PartitionId(5), 1, 0).to_string();
+        let map = Arc::new(KeyMap { version: 2, scan_epoch: 2, ..sharded });
+        bench.keyspace.set_ownership(Ownership { partition: PartitionId(0), map });
+        assert_eq!(bench.call(&ATOMIC_SCAN, &format!("SCAN {cursor}")), "*2|$1|0|*1|$1|k|");
     }
 
     #[test]

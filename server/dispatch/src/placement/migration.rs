@@ -296,8 +296,9 @@ impl Migrator {
         } else if map.is_moving_back() {
             release_scans(placement, map).await?;
         } else if !map.pins.is_empty() {
-            // An operator who wants single-partition mode would otherwise wait for ever.
-            let bytes_max = if state.keys.stay_merged { usize::MAX } else { item_bytes_max(placement) };
+            // What an operator has asked for would otherwise wait for ever.
+            let is_awaited = state.keys.stay_merged || state.prepares_for_loss();
+            let bytes_max = if is_awaited { usize::MAX } else { item_bytes_max(placement) };
             return self.unpin(placement, map, bytes_max).await;
         } else {
             if let Some(metadata) =

@@ -165,7 +165,7 @@ impl Router {
                 return Submission::Now(SubBatchOutcome::Applied(ok()));
             }
         }
-        if !guard.keyspace.serves(batch.scope()) {
+        if !guard.serves(batch.scope()) {
             return Submission::refused(Refusal::NotLeader(None));
         }
         if batch.writes && batch.keyed && self.has_lost_migration(partition.id(), &guard.keyspace, batch) {

@@ -27,7 +27,6 @@ use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_engine::internal::transaction::claims;
 use larder_engine::services::transactional;
 use larder_engine::{CommandError, internal};
-use larder_keyspace::Scope;
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::{Flags, ReplyBuffer};
 use larder_telemetry::Timing;
@@ -136,11 +135,7 @@ fn advance_clock(state: &mut PartitionState, mutations: &Mutations) {
 /// Why a sub-batch must be skipped, if it must.
 #[inline]
 fn obstacle(state: &PartitionState, batch: &[u8]) -> Option<Ineffective> {
-    let is_served = match encoded_batch::scope(batch) {
-        Scope::All => state.keyspace.holds_all_at(state.level),
-        scope => state.keyspace.serves(scope),
-    };
-    if !is_served {
+    if !state.serves(encoded_batch::scope(batch)) {
         return Some(Ineffective::KeysElsewhere);
     }
     if claims::conflicts(state.keyspace.transactions(), batch) {

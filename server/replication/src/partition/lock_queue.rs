@@ -10,6 +10,7 @@ use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::internal::transaction;
 use larder_engine::internal::transaction::claims::{self, Access, Claim};
+use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_keyspace::{HashSeed, Keyspace, WatchToken};
@@ -159,6 +160,12 @@ impl PartitionState {
             || self.keyspace.ownership().is_some_and(|own| {
                 !self.agrees_with(map) && claims::command_is_misrouted(own, spec, args, Confinement::Final)
             })
+    }
+
+    /// Whether the partition has the keys in `scope`, as a replay at its present level would judge it.
+    #[inline]
+    pub fn serves(&self, scope: Scope) -> bool {
+        if scope == Scope::All { self.keyspace.holds_all_at(self.level) } else { self.keyspace.serves(scope) }
     }
 
     /// Whether the partition certainly has all keys and hash tags that `map` puts here.

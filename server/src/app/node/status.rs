@@ -102,7 +102,8 @@ impl Node {
     /// Why the `on-partition-loss miss` of its file or flags has no effect.
     fn loss_trouble(&self) -> Option<String> {
         let state = self.cluster.state();
-        let needed = state.loss_obstacle().filter(|_| larder_metadata::wants_misses(&state.shared_settings))?;
+        let is_unused = larder_metadata::wants_misses(&state.shared_settings) && !state.tolerates_loss();
+        let needed = is_unused.then(|| state.loss_obstacle().unwrap_or("the only partition to finish splitting"))?;
         Some(format!("on-partition-loss miss has no effect: it needs {needed}"))
     }
 

@@ -64,7 +64,7 @@ impl Runner {
         let (mut has_migrated, mut lost_histories) = (false, 0);
         loop {
             self.refuse_in_outage(entry)?;
-            if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
+            if needs_still_keys && (has_migrated || entry.is_write() || !self.cached.map.migrations.is_empty()) {
                 drop(suspension.take());
                 suspension = dispatcher.placement.suspend_migration().await;
                 self.cached.map = self.current_key_map().await?;
@@ -82,13 +82,22 @@ impl Runner {
                     return Box::pin(self.everywhere(entry, args, out)).await;
                 }
                 // A key that migrates between the answers of two partitions is missed, or counted twice.
-                Ok(()) if needs_still_keys && self.current_key_map().await?.version != self.cached.map.version => {
-                    has_migrated = true
-                }
+                Ok(()) if needs_still_keys => match self.current_key_map().await {
+                    Ok(map) if map.version == self.cached.map.version => return Ok(()),
+                    Ok(_) => has_migrated = true,
+                    Err(rejection) => {
+                        out.truncate(mark);
+                        return Err(if entry.is_write() { Rejection::Uncertain } else { rejection });
+                    }
+                },
                 Err(Rejection::HistoryLost) if lost_histories < key_listing::RETRIES_MAX => lost_histories += 1,
                 Err(Rejection::HistoryLost) => {
                     drop((suspension, none_moves));
-                    return Box::pin(self.transact(entry, args, Occasion::Listing, out)).await;
+                    let shown = self.shown(entry);
+                    let occasion = if shown.is_some() { Occasion::Fragments } else { Occasion::Listing };
+                    Box::pin(self.transact(entry, args, occasion, out)).await?;
+                    shown.inspect(|shown| shown.filter_list(mark, out));
+                    return Ok(());
                 }
                 result => return result,
             }
@@ -177,6 +186,10 @@ impl Runner {
                         return Ok(());
                     }
                     scope.retain(|id| !shown.shared.contains(id));
+                    return self
+                        .ask_each(entry, run, fanout, &scope, args, out)
+                        .await
+                        .map_err(|_| Rejection::Uncertain);
                 }
                 self.ask_each(entry, run, fanout, &scope, args, out).await?;
                 shown.inspect(|shown| shown.filter_list(mark, out));
@@ -224,7 +237,12 @@ impl Runner {
     }
 
     pub(super) fn shown(&self, entry: &CommandEntry) -> Option<ShownSlots> {
-        self.follows_shown_slots(entry).then(|| self.shown_slots(former_ns(entry)))?
+        let mut shown = self.follows_shown_slots(entry).then(|| self.shown_slots(former_ns(entry)))??;
+        // Unlike the other commands, a scan does not suspend the migration.
+        if entry.is_scan() && self.dispatcher.router.may_be_migrating() {
+            shown.widen(&self.cached.map);
+        }
+        Some(shown)
     }
 
     /// The partitions in the connection's scope, in order. In single-partition mode, only the first one has any.

@@ -43,6 +43,12 @@ impl ShownSlots {
         Self { slots, partitions, shared }
     }
 
+    /// Includes all partitions, since this node's map may be outdated by the time that they answer.
+    pub fn widen(&mut self, map: &KeyMap) {
+        self.partitions = (0..map.partition_count()).map(PartitionId).collect();
+        self.shared.clone_from(&self.partitions);
+    }
+
     /// Removes the keys of other slots from the list in `out` from `mark` on. An error stays.
     pub fn filter_list(&self, mark: usize, out: &mut ReplyBuffer) {
         let Ok(elements) = scan::elements(&out.as_slice()[mark..]) else { return };
@@ -92,6 +98,8 @@ impl Runner {
         self.recorder.stop();
         let deliveries = router.deliver_all(&steps, self.dispatcher.now()).await;
         self.read_clocks();
+        let has_effect =
+            deliveries.iter().any(|it| matches!(it, Delivery::Applied(all) if all.bytes.starts_with(b"+")));
         for (delivery, id) in deliveries.into_iter().zip(&shown.shared) {
             let failure = match delivery {
                 Delivery::Applied(replies) if replies.bytes.starts_with(b"+") => continue,
@@ -99,8 +107,8 @@ impl Runner {
                     out.raw(&replies.bytes);
                     return Ok(false);
                 }
-                Delivery::Failed(failure) => failure,
-                Delivery::Dirty => Failure::Uncertain,
+                Delivery::Failed(failure) if !has_effect => failure,
+                Delivery::Failed(_) | Delivery::Dirty => Failure::Uncertain,
             };
             return Err(self.dispatcher.router.rejection(failure, self.cached.map.first_slot(*id)));
         }

@@ -359,7 +359,7 @@ impl Partition {
             Role::Absent => return WaitStart::Refused(Refusal::NoReplica),
             Role::Follower(leader) => return WaitStart::Refused(Refusal::NotLeader(leader)),
             Role::Solo | Role::Leader
-                if !state.keyspace.serves(encoded_batch::scope(&wanted.batch)) || !self.has_node_lease(boot_ns) =>
+                if !state.serves(encoded_batch::scope(&wanted.batch)) || !self.has_node_lease(boot_ns) =>
             {
                 return WaitStart::Refused(Refusal::NotLeader(None));
             }
