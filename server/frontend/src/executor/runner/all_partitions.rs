@@ -56,11 +56,7 @@ impl Runner {
         }
         let none_moves = dispatcher.router.mode_lock.read().await;
         let (mark, mut suspension) = (out.len(), None);
-        // A port of a settled cluster does not depend on partitions elsewhere.
-        let needs_still_keys = match entry.spec.handler {
-            Handler::ReadAll(..) if is_cluster_wide => true,
-            _ => !entry.is_scan() && self.follows_shown_slots(entry) && dispatcher.router.may_be_migrating(),
-        };
+        let needs_still_keys = self.needs_still_keys(entry);
         let (mut has_migrated, mut lost_histories) = (false, 0);
         loop {
             self.refuse_in_outage(entry)?;
@@ -102,6 +98,14 @@ impl Runner {
                 result => return result,
             }
             out.truncate(mark);
+        }
+    }
+
+    /// Whether no key may migrate during a command. A port of a settled cluster depends on no other partitions.
+    fn needs_still_keys(&self, entry: &CommandEntry) -> bool {
+        match entry.spec.handler {
+            Handler::ReadAll(..) if port_of(entry, self.session.port) == PortKind::Client => true,
+            _ => !entry.is_scan() && self.follows_shown_slots(entry) && self.dispatcher.router.may_be_migrating(),
         }
     }
 
@@ -163,7 +167,7 @@ impl Runner {
     pub async fn persist_flush(&mut self) {
         self.recorder.stop();
         let leads = |id: &PartitionId| self.dispatcher.partition(*id).leads();
-        let shown = self.shown_slots(FORMER_MASTER_NS).map(|shown| shown.partitions);
+        let shown = ShownSlots::of(self, FORMER_MASTER_NS).map(|shown| shown.partitions);
         let flushed = shown.unwrap_or_else(|| self.own_partitions(FORMER_MASTER_NS));
         let is_local = self.cluster.is_some() && flushed.iter().all(leads);
         self.dispatcher.node.persist_flush(!is_local).await;
@@ -182,7 +186,7 @@ impl Runner {
                 let (mark, mut scope) = (out.len(), self.scope(entry));
                 let shown = self.shown(entry).filter(|shown| !shown.shared.is_empty());
                 if let Some(shown) = shown.as_ref().filter(|_| entry.is_write()) {
-                    if !Box::pin(self.flush_shared(entry, args, shown, out)).await? {
+                    if !Box::pin(shown.flush_shared(self, entry, args, out)).await? {
                         return Ok(());
                     }
                     scope.retain(|id| !shown.shared.contains(id));
@@ -237,7 +241,7 @@ impl Runner {
     }
 
     pub(super) fn shown(&self, entry: &CommandEntry) -> Option<ShownSlots> {
-        let mut shown = self.follows_shown_slots(entry).then(|| self.shown_slots(former_ns(entry)))??;
+        let mut shown = self.follows_shown_slots(entry).then(|| ShownSlots::of(self, former_ns(entry)))??;
         // Unlike the other commands, a scan does not suspend the migration.
         if entry.is_scan() && self.dispatcher.router.may_be_migrating() {
             shown.widen(&self.cached.map);

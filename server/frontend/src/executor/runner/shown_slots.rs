@@ -66,41 +66,39 @@ impl ShownSlots {
     pub fn has_encoded(&self, key: &[u8]) -> bool {
         string_of(key).is_some_and(|key| self.slots.has_key(key))
     }
-}
 
-impl Runner {
     /// The slots that a cluster client sees at its port, or has seen there less than `age_ns` ago. `None` if those are
     /// the slots of whole partitions by definition.
-    pub(super) fn shown_slots(&self, age_ns: u64) -> Option<ShownSlots> {
-        let ClusterView { topology, here, .. } = self.cluster.as_deref()?;
+    pub fn of(runner: &Runner, age_ns: u64) -> Option<Self> {
+        let ClusterView { topology, here, .. } = runner.cluster.as_deref()?;
         let is_own =
-            |slot| topology.has_slot(*here, slot) || topology.had_slot(*here, slot, age_ns, self.cached.now.boot_ns);
+            |slot| topology.has_slot(*here, slot) || topology.had_slot(*here, slot, age_ns, runner.cached.now.boot_ns);
         let ranges = topology.shards.ranges.as_ref()?.ranges().into_iter();
         let ranges: Vec<_> = ranges.map(|(range, _)| (range.clone(), is_own(range.start))).collect();
-        Some(ShownSlots::new(&ranges, &self.cached.map))
+        Some(Self::new(&ranges, &runner.cached.map))
     }
 
     /// Runs FLUSHALL or FLUSHDB on the port's slots in its shared partitions. Returns false after writing an error.
-    pub(super) async fn flush_shared(
-        &mut self,
+    pub async fn flush_shared(
+        &self,
+        runner: &mut Runner,
         entry: &CommandEntry,
         args: Args<'_>,
-        shown: &ShownSlots,
         out: &mut ReplyBuffer,
     ) -> Result<bool, Rejection> {
-        let (mut bytes, options) = (BytesMut::new(), self.options_for(entry));
+        let (mut bytes, options) = (BytesMut::new(), runner.options_for(entry));
         let words: Vec<&[u8]> =
-            [shown.slots.as_bytes(), entry.spec.name.as_bytes()].into_iter().chain(args.iter().skip(1)).collect();
+            [self.slots.as_bytes(), entry.spec.name.as_bytes()].into_iter().chain(args.iter().skip(1)).collect();
         encoded_batch::encode_words(&mut bytes, &FLUSH_SLOTS, options, words.iter().copied());
-        let router = &self.dispatcher.router;
-        let steps: Vec<_> = shown.shared.iter().map(|id| router.step(*id, bytes.clone(), self.client_id)).collect();
-        shown.shared.iter().for_each(|id| self.written.mark(*id));
-        self.recorder.stop();
-        let deliveries = router.deliver_all(&steps, self.dispatcher.now()).await;
-        self.read_clocks();
+        let router = &runner.dispatcher.router;
+        let steps: Vec<_> = self.shared.iter().map(|id| router.step(*id, bytes.clone(), runner.client_id)).collect();
+        self.shared.iter().for_each(|id| runner.written.mark(*id));
+        runner.recorder.stop();
+        let deliveries = router.deliver_all(&steps, runner.dispatcher.now()).await;
+        runner.read_clocks();
         let has_effect =
             deliveries.iter().any(|it| matches!(it, Delivery::Applied(all) if all.bytes.starts_with(b"+")));
-        for (delivery, id) in deliveries.into_iter().zip(&shown.shared) {
+        for (delivery, id) in deliveries.into_iter().zip(&self.shared) {
             let failure = match delivery {
                 Delivery::Applied(replies) if replies.bytes.starts_with(b"+") => continue,
                 Delivery::Applied(replies) => {
@@ -110,7 +108,7 @@ impl Runner {
                 Delivery::Failed(failure) if !has_effect => failure,
                 Delivery::Failed(_) | Delivery::Dirty => Failure::Uncertain,
             };
-            return Err(self.dispatcher.router.rejection(failure, self.cached.map.first_slot(*id)));
+            return Err(runner.dispatcher.router.rejection(failure, runner.cached.map.first_slot(*id)));
         }
         Ok(true)
     }
