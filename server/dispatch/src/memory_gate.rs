@@ -57,6 +57,11 @@ pub trait MemoryGate: Send + Sync + 'static {
         None
     }
 
+    /// This node's share of working memory; 0 without a limit.
+    fn working_share_bytes(&self) -> usize {
+        0
+    }
+
     /// What writes need apart from memory.
     fn durability(&self) -> Durability {
         Durability::default()
@@ -177,6 +182,10 @@ impl MemoryGate for Maintenance {
 
     fn reserve_bytes(&self) -> Option<usize> {
         self.budget().knows_limits().then(|| self.budget().reserve_bytes())
+    }
+
+    fn working_share_bytes(&self) -> usize {
+        self.budget().working_memory().share
     }
 
     fn durability(&self) -> Durability {

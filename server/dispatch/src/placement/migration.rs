@@ -37,8 +37,8 @@ const STEP_ITEMS: usize = 1024;
 const STEP_BYTES: usize = 1024 * 1024;
 /// The items of one command, whose memory is prefetched together.
 const COMMAND_ITEMS: usize = 32;
-/// The size of a step that is exempt from a full node's memory limit. No step of over twice this size is exempt.
-const EXEMPT_STEP_BYTES: usize = 16 * 1024;
+/// The size of a step after a full node has refused one.
+const SMALL_STEP_BYTES: usize = 16 * 1024;
 /// Maximum listings to fill one step. A listing costs no log entry.
 const LISTINGS_MAX: usize = 32;
 /// A larger item would be locked for too long. It is pinned to its partition until it has shrunk.
@@ -296,10 +296,7 @@ impl Migrator {
         } else if map.is_moving_back() {
             release_scans(placement, map).await?;
         } else if !map.pins.is_empty() {
-            // What an operator has asked for would otherwise wait for ever.
-            let is_awaited = state.keys.stay_merged || state.prepares_for_loss();
-            let bytes_max = if is_awaited { usize::MAX } else { item_bytes_max(placement) };
-            return self.unpin(placement, map, bytes_max).await;
+            return self.unpin(placement, state, map).await;
         } else {
             if let Some(metadata) =
                 placement.router.routes.metadata().filter(|_| !plan.is_reached && map.plan_version == plan.version)
@@ -327,7 +324,7 @@ impl Migrator {
         // reserve beside the writes of clients, or keys would be evicted for it.
         let reserve = placement.router.memory.reserve_bytes();
         let room = if self.was_out_of_memory { 0 } else { reserve.map_or(STEP_BYTES, |bytes| bytes / 4) };
-        let step_bytes = room.clamp(EXEMPT_STEP_BYTES, STEP_BYTES);
+        let step_bytes = room.clamp(SMALL_STEP_BYTES, STEP_BYTES);
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
             let listing = change.list(source, end).await?;
@@ -353,17 +350,40 @@ impl Migrator {
         items.retain(|item| !next.pins.contains_key(&item.key));
         // A large item ends a step early, which says little about the next.
         self.width = Some((end - from).max(self.width.unwrap_or(0) / 2));
-        let bytes: usize = items.iter().map(|item| item.bytes).sum();
-        if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
-            change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
-        }
+        change.exempt = self.exempt_targets(placement, state, source, &items).await;
         // The next step after an overdue one is small, so only a slow link needs more time.
         change.attempt.patience.doublings = self.failures;
         change.transfer(source, &items, next).await
     }
 
+    /// The targets at which the copy of `items` is working memory, so that no key is evicted for it. That is needed for
+    /// a step with an item that is large beside the reserve, and after a refusal.
+    async fn exempt_targets(
+        &self,
+        placement: &KeyPlacement,
+        state: &MetadataState,
+        source: PartitionId,
+        items: &[ListedItem],
+    ) -> BTreeSet<PartitionId> {
+        let (memory, bytes) = (&placement.router.memory, items.iter().map(|item| item.bytes).sum::<usize>());
+        let is_needed = self.was_out_of_memory || memory.reserve_bytes().is_some_and(|reserve| bytes > reserve / 2);
+        // One copy is prepared, and another is in the log.
+        match is_needed && bytes <= (memory.working_share_bytes() / 2).max(2 * SMALL_STEP_BYTES) {
+            true => targets_with_memory(placement, state, source, bytes as u64).await,
+            false => BTreeSet::new(),
+        }
+    }
+
     /// Moves one of the pinned keys, if it has shrunk or is in its place.
-    async fn unpin(&mut self, placement: &KeyPlacement, map: &KeyMap, bytes_max: usize) -> Result<bool, AbortReason> {
+    async fn unpin(
+        &mut self,
+        placement: &KeyPlacement,
+        state: &MetadataState,
+        map: &KeyMap,
+    ) -> Result<bool, AbortReason> {
+        // What an operator has asked for would otherwise wait for ever.
+        let is_awaited = state.keys.stay_merged || state.prepares_for_loss();
+        let bytes_max = if is_awaited { usize::MAX } else { item_bytes_max(placement) };
         let now_ns = placement.router.now().boot_ns;
         let due = map.pins.iter().nth(self.unpin_turn % map.pins.len()).filter(|_| now_ns >= self.unpin_due_ns);
         let Some((key, &source)) = due else { return Ok(false) };
@@ -378,6 +398,7 @@ impl Migrator {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
             return Ok(false);
         }
+        change.exempt = self.exempt_targets(placement, state, source, &items).await;
         // This step cannot be made smaller.
         change.attempt.patience = Patience { at_least: UNPIN_PATIENCE * self.failures, doublings: self.failures };
         change.transfer(source, &items, next).await.map(|()| true)

@@ -276,6 +276,19 @@ fn a_small_entry_does_not_wait_for_an_exhausted_replica() {
 }
 
 #[test]
+fn an_entry_overdraws_a_follower_whose_victims_are_in_other_partitions() {
+    for (elsewhere_mib, oldest, goes) in [(99, 5, true), (99, 0, false), (101, 5, false)] {
+        let mut leader = Leader::new(0, 0);
+        let mut full = report(1, 0);
+        full.replicas.push(ReportedReplica { partition: PartitionId(9), index: 1, bytes: elsewhere_mib * MIB, oldest });
+        leader.budget.note_report(FOLLOWER, full, 0);
+        assert_eq!(leader.judge(2 * MIB, 0), Verdict::Waits);
+        leader.budget.all_limited_followers()[0].search.none_led_ns.store(1, Ordering::Relaxed);
+        assert_eq!(leader.goes(2 * MIB, 2), goes, "{elsewhere_mib} MiB, last used at {oldest}");
+    }
+}
+
+#[test]
 fn an_entry_is_refused_if_nothing_can_be_evicted() {
     let mut leader = Leader::new(100, 100);
     assert_eq!(leader.judge(101 * MIB, 0), Verdict::Refused, "at once");

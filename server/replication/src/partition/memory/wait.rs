@@ -146,6 +146,11 @@ impl MemoryBudget {
         if is_evicting {
             return if waited_ns < OVERDRAW_NS { Verdict::Waits } else { Verdict::Goes(wait.cost) };
         }
+        // A follower's victims may all be in partitions that this node lacks, as in a split. Their leaders do not hear
+        // of the demand, and evict only once the entry has taken the follower past its limit.
+        if leads_no_victims && room.free >= 0 && peer.is_some_and(|peer| peer.oldest_elsewhere(now_ns).is_some()) {
+            return Verdict::Goes(wait.cost);
+        }
         if waited_ns < if is_hopeless { HOPELESS_NS } else { TIMEOUT_NS } {
             return Verdict::Waits;
         }
