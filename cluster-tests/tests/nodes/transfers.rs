@@ -163,7 +163,10 @@ fn a_backup_of_merged_keys_has_whole_transactions() {
 fn a_snapshot_holds_no_client_and_gives_way_to_save() {
     let (cluster, directory) = (spread(1, &[]), tempfile::tempdir().unwrap());
     let mut client = cluster[0].connect().unwrap();
-    let opened = client.words("LARDER SNAPSHOT OPEN").unwrap();
+    let (opened, _) = wait_until("the checkpoint after the split has ended", LIMIT, || {
+        let reply = client.call("LARDER SNAPSHOT OPEN");
+        if reply.elements().is_empty() { Err(format!("{reply:?}")) } else { Ok(reply) }
+    });
     let Value::Bulk(Some(handle)) = &opened.elements()[1] else { panic!("{opened:?}") };
     drop(Transfers::start(&cluster.addresses()));
     assert_eq!(client.words("SAVE").unwrap().text(), "OK");
