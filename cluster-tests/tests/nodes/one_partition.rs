@@ -162,6 +162,11 @@ fn a_queue_stays_in_its_partition_when_a_fourth_node_comes_and_goes() {
     until_masters(&cluster, 3);
     assert_listed(&cluster, 3);
     assert!(transactions(&cluster) <= 1, "only the job that meets the start of the split needs a transaction");
+    wait_until("the events show both migrations", LIMIT, || {
+        let events = cluster[0].say("LARDER EVENTS");
+        let has_both = ["are migrating to a layout of 12", "have migrated to one"].iter().all(|it| events.contains(it));
+        has_both.then_some(()).ok_or(events)
+    });
 }
 
 #[test]

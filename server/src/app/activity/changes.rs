@@ -6,7 +6,8 @@ use larder_base::text::printable;
 use larder_base::topology::NodeState;
 use larder_config::{Kind, Setting, find};
 use larder_engine::node::plan::replicas;
-use larder_metadata::{MetadataState, NodeRecord, PartitionRecord};
+use larder_metadata::{LayoutPlan, MetadataState, NodeRecord, PartitionRecord};
+use std::collections::BTreeSet;
 
 /// A number that grows with the changes of the metadata.
 pub(super) fn version(state: &MetadataState) -> u64 {
@@ -123,7 +124,20 @@ fn of_partitions(before: &MetadataState, now: &MetadataState) -> Vec<Observation
             if map_epoch.is_single_partition() { "merged into one partition" } else { "spread over all partitions" };
         seen.push(Observation::new("keys", "keys", map_epoch.0, format!("the keys were {text}")));
     }
+    seen.extend(migration(before.plan.as_ref(), now.plan.as_ref()));
     seen
+}
+
+/// The start or the end of a split, a merge, or a change of affinity rules.
+fn migration(before: Option<&LayoutPlan>, now: Option<&LayoutPlan>) -> Option<Observation> {
+    let stage = |plan: &LayoutPlan| (plan.version, plan.is_reached);
+    let plan = now.filter(|now| before.map(stage) != Some(stage(now)))?;
+    let verb = if plan.is_reached { "have migrated" } else { "are migrating" };
+    let message = match plan.layout.partitions().collect::<BTreeSet<_>>().len() {
+        1 => format!("keys {verb} to one partition"),
+        count => format!("keys {verb} to a layout of {count} partitions"),
+    };
+    Some(Observation::new("keys", "migration", format!("{:?}", stage(plan)), message))
 }
 
 /// Describes a new value. Free text is left out like a secret: it may name keys, users or files, and the HTTP port

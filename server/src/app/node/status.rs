@@ -215,7 +215,7 @@ impl Node {
             moves,
             moving,
             repairs,
-            scaling,
+            scaling: scaling.filter(|_| migrating_to.is_none()),
             level,
             merged,
             stay_spread,
