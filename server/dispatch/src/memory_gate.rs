@@ -62,6 +62,9 @@ pub trait MemoryGate: Send + Sync + 'static {
         0
     }
 
+    /// Sets whether keys are migrating, whose passing memory must not cause evictions.
+    fn set_migrating(&self, _is_migrating: bool) {}
+
     /// What writes need apart from memory.
     fn durability(&self) -> Durability {
         Durability::default()
@@ -186,6 +189,10 @@ impl MemoryGate for Maintenance {
 
     fn working_share_bytes(&self) -> usize {
         self.budget().working_memory().share
+    }
+
+    fn set_migrating(&self, is_migrating: bool) {
+        self.budget().set_migrating(is_migrating);
     }
 
     fn durability(&self) -> Durability {

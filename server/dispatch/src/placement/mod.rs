@@ -204,6 +204,7 @@ impl KeyPlacement {
             let (env, begun_ns, mut has_advanced) = (this.router.env, this.router.now().boot_ns, false);
             if let Some(planned) = this.router.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version))
             {
+                this.router.memory.set_migrating(this.router.may_be_migrating());
                 needs_survey = needs_survey && !this.router.survey_key_maps().await;
                 this.follow_key_map(planned, &mut waits).await;
                 if let Some(state) = this.state_if_in_charge() {

@@ -224,6 +224,11 @@ impl MemoryBudget {
         self.fragmentation.note_large_search();
     }
 
+    /// Sets whether keys are migrating. The memory that this takes in passing is not fragmentation.
+    pub fn set_migrating(&self, is_migrating: bool) {
+        self.fragmentation.set_migrating(is_migrating);
+    }
+
     /// Gives the share of working memory the proportion of a large node, for a simulation with small limits.
     pub fn scale_down(&self) {
         self.is_scaled_down.store(true, Ordering::Relaxed);
@@ -248,7 +253,8 @@ impl MemoryBudget {
         if self.fragmentation.awaits(surplus) {
             return resident > resident_max;
         }
-        let is_large = self.fragmentation.record(resident, resident_max, bytes_max);
+        let is_large =
+            self.fragmentation.record(resident, resident_max, bytes_max, account.share.saturating_sub(working));
         if let Some(grown @ 1..) = self.fragmentation.bytes().checked_sub(before) {
             // If the last step is still a surplus, eviction does not keep up. Writes then wait for this one.
             if surplus == 0 {

@@ -1,7 +1,7 @@
 //! Fragmentation: resident memory beyond the limit that no account explains (decision 0016). After the sizes of values
 //! have changed, pages remain that hold a single old value, and only eviction empties them.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 /// Resident memory may exceed the limit by 1/64 of it before the excess counts.
 const SLACK_DIVISOR: usize = 64;
@@ -31,6 +31,7 @@ pub(super) struct Fragmentation {
     excused: AtomicUsize,
     /// The most working memory that searches have held. Its small blocks share pages with those that stay.
     search_peak: AtomicUsize,
+    is_migrating: AtomicBool,
 }
 
 impl Fragmentation {
@@ -47,6 +48,10 @@ impl Fragmentation {
         self.excused.store(SEARCH_MEASUREMENTS, Relaxed);
     }
 
+    pub fn set_migrating(&self, is_migrating: bool) {
+        self.is_migrating.store(is_migrating, Relaxed);
+    }
+
     /// The resident memory that is due to working memory, of which `held` bytes are counted. What searches have left
     /// behind belongs to that, and displaces no key.
     pub fn working_bytes(&self, held: usize, share: usize) -> usize {
@@ -61,12 +66,14 @@ impl Fragmentation {
     }
 
     /// Takes a measurement, and counts at most `bytes_max` from now on. Returns true if freed memory should be
-    /// returned to the system at once.
-    pub fn record(&self, resident: usize, limit: usize, bytes_max: usize) -> bool {
+    /// returned to the system at once. `unused_share` is what is left of the share of working memory.
+    pub fn record(&self, resident: usize, limit: usize, bytes_max: usize, unused_share: usize) -> bool {
         let (slack, step) = ((limit / SLACK_DIVISOR).max(SLACK_BYTES_MIN), limit / STEP_DIVISOR);
+        // The buffers of a migration are in no account, and nor are the pages that its source has yet to give up.
+        let passing = if self.is_migrating.load(Relaxed) { unused_share } else { 0 };
         // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
         // resident memory follows late and not in proportion.
-        let (least, most) = (limit.saturating_add(slack / 2), limit.saturating_add(slack));
+        let (least, most) = (limit.saturating_add(slack / 2), limit.saturating_add(slack + passing));
         let is_excused = self.excused.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
         let too_large = if resident > most && !is_excused { self.too_large.load(Relaxed) + 1 } else { 0 };
         self.too_large.store(too_large, Relaxed);
@@ -84,10 +91,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_migration_may_use_the_share_of_working_memory() {
+        let (fragmentation, limit) = (Fragmentation::default(), 256 << 20);
+        let counted = |excess_mib: usize| {
+            (0..50).for_each(|_| assert!(fragmentation.record(limit + (excess_mib << 20), limit, limit / 8, 32 << 20)));
+            fragmentation.bytes() >> 20
+        };
+        fragmentation.set_migrating(true);
+        assert_eq!(counted(30), 0);
+        fragmentation.set_migrating(false);
+        assert_eq!(counted(30), 32);
+    }
+
+    #[test]
     fn a_lasting_excess_counts_until_it_is_given_back() {
         let (fragmentation, limit) = (Fragmentation::default(), 256 << 20);
         let after = |times: usize, resident| {
-            let results: Vec<_> = (0..times).map(|_| fragmentation.record(resident, limit, limit / 8)).collect();
+            let results: Vec<_> = (0..times).map(|_| fragmentation.record(resident, limit, limit / 8, 0)).collect();
             (results.contains(&true), fragmentation.bytes())
         };
         assert_eq!(after(100, limit + limit / SLACK_DIVISOR), (true, 0), "that much is allowed");
@@ -105,9 +125,9 @@ mod tests {
         fragmentation.note_search_memory(50);
         fragmentation.note_large_search();
         (0..SEARCH_MEASUREMENTS + TOO_LARGE_MAX)
-            .for_each(|_| assert!(fragmentation.record(2 * limit, limit, limit / 8)));
+            .for_each(|_| assert!(fragmentation.record(2 * limit, limit, limit / 8, 0)));
         assert_eq!((fragmentation.bytes(), fragmentation.working_bytes(5, 100)), (0, 100));
-        fragmentation.record(2 * limit, limit, limit / 8);
+        fragmentation.record(2 * limit, limit, limit / 8, 0);
         assert!(fragmentation.bytes() > 0);
     }
 }
