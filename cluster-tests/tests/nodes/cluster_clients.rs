@@ -51,7 +51,11 @@ fn assert_served(cluster: &Cluster) {
         let range = ranges.iter().find(|range| range.end >= larder_protocol::slot_of(key.as_bytes())).unwrap();
         assert_eq!(masters.get_mut(&range.ports[0]).unwrap().say(&format!("SET {key} w")), "OK");
     }
-    assert_eq!(masters.values_mut().map(|master| master.call("DBSIZE").integer()).sum::<i64>(), KEYS);
+    // Nodes learn of the end of a migration one after the other.
+    wait_until("each key is counted once", LIMIT, || {
+        let sum: i64 = masters.values_mut().map(|master| master.call("DBSIZE").integer()).sum();
+        (sum == KEYS).then_some(()).ok_or(sum)
+    });
     assert_eq!(masters.values_mut().map(|master| master.call("KEYS *").elements().len() as i64).sum::<i64>(), KEYS);
     masters.values_mut().for_each(|master| assert_eq!(master.call("EVAL return(1) 0").integer(), 1));
 }

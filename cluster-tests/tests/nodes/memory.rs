@@ -206,7 +206,7 @@ fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
     let limit = LIMIT_BYTES.to_string();
     let cluster = Cluster::start(
         3,
-        &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"],
+        &[NO_COMPRESSION, "--keys=spread", "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"],
     );
     let (peaks, errors) = write_through_all(&cluster);
     let evicted: Vec<u64> = (0..3).map(|node| cluster[node].connect().unwrap().info("evicted_keys")).collect();
