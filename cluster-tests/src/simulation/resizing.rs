@@ -12,6 +12,7 @@ use super::runtime::{MachineClock, current, ms, sleep};
 use larder_base::topology::NodeState;
 use larder_cluster::placement::layout::next_plan;
 use larder_metadata::{LayoutPlan, MetadataCommand, PartitionRecord};
+use larder_replication::partition::Partition;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -125,13 +126,28 @@ fn data_bytes(cluster: &Cluster) -> usize {
     (0..cluster.metadata.latest_state().partitions.len()).map(largest).sum()
 }
 
+/// The items that a committed step has removed from the first partition, and that their target has yet to apply.
+fn bytes_in_transit(cluster: &Cluster) -> usize {
+    let nodes = cluster.network.nodes();
+    let replicas = || nodes.iter().flat_map(|node| node.member.routes.partitions().to_vec());
+    let step_of = |replica: &Partition| {
+        let state = replica.enter()?;
+        let id = state.keyspace.transactions().range_holder()?;
+        Some((id, state.keyspace.transactions().lock_of(id)?.program.len()))
+    };
+    let undecided: Vec<_> = replicas().filter(|it| it.is_first()).filter_map(|it| Some(step_of(&it)?.0)).collect();
+    let steps = replicas().filter_map(|it| step_of(&it));
+    steps.filter(|(id, _)| !undecided.contains(id)).map(|(_, bytes)| bytes).max().unwrap_or(0)
+}
+
 /// Resolves when the cache has lost too much data, or a node holds too much memory.
 async fn watch(cluster: &Cluster, from: usize, to: usize) -> String {
     let fitting = data_bytes(cluster) * to.min(from) / from;
     loop {
         sleep(ms(1)).await;
         // The share that the guarantees give for nodes of this size.
-        if data_bytes(cluster) < fitting / 4 * 3 {
+        let missing = (fitting / 4 * 3).saturating_sub(data_bytes(cluster));
+        if missing > 0 && missing > bytes_in_transit(cluster) {
             return format!("the data has shrunk to {} bytes, where {fitting} fit", data_bytes(cluster));
         }
         for node in cluster.network.nodes() {
