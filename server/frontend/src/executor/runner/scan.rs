@@ -84,7 +84,10 @@ impl Runner {
             _ => self.current_key_map().await?,
         };
         let initial = map.layout.slots.initial;
-        if end.0 < map.partition_count() && !self.cached.map.is_single {
+        // A node that has just started may take the cluster for one partition, although that has split.
+        let has_seen_all =
+            self.cached.map.is_single && (map.has_one_partition() || self.dispatcher.routes.is_switched());
+        if end.0 < map.partition_count() && !has_seen_all {
             return Ok(cursor.with_epoch(initial).at(end, initial, 0));
         }
         if !cursor.may_have_missed(&map) {
