@@ -282,8 +282,9 @@ async fn health(remote: &Remote) -> Outcome {
     Ok(())
 }
 
-/// Sets single-partition, sharded or automatic mode, and prints the result.
+/// Sets single-partition, sharded or automatic mode. Only the first waits until the keys have moved.
 async fn keys(remote: &mut Remote, place: &str) -> Outcome {
+    const FOLLOW_PROGRESS: &str = "larder status shows whether keys still migrate";
     remote.call(&["LARDER", "KEYS", place]).await?;
     if place == "together" {
         until_single_partition(remote).await?;
@@ -292,9 +293,9 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
         "together" => "keys are together in one partition, on as many nodes as there are replicas".to_owned(),
         "spread" => {
             let cost = remote.status().await.map(|status| format!(": {}", status.cost_of_spreading()));
-            format!("keys are spread, and move to all nodes{}", cost.unwrap_or_default())
+            format!("keys are to stay spread over all nodes{}\n{FOLLOW_PROGRESS}", cost.unwrap_or_default())
         }
-        _ => "keys are in as few partitions as the nodes and the load need".to_owned(),
+        _ => format!("keys are to be in as few partitions as the nodes and the load need\n{FOLLOW_PROGRESS}"),
     };
     match remote.json {
         true => say(json!({ "keys": place })),
