@@ -98,6 +98,14 @@ fn a_full_cache_serves_through_trouble_at_one_node() {
 }
 
 #[test]
+fn finishing_an_upgrade_converts_the_partitions() {
+    let finish = [Fault::FinishUpgrade];
+    let mut report = run(0..10, Focus::on(&[Feature::Pairs, Feature::Queues, Feature::Scripts], &finish));
+    report.take(run(10..20, Focus::on(&[Feature::Wal, Feature::MemoryLimit, Feature::Tags], &finish)));
+    assert!(counted(&report, "upgrades that were finished in single-partition mode") >= 10);
+}
+
+#[test]
 fn a_full_cache_grows_and_shrinks() {
     let mut report = run(0..3, Focus::on(&[Feature::LowLoad], &[Fault::Resize]));
     report.take(run(3..6, Focus::on(&[Feature::LowLoad, Feature::Wal], &[Fault::Resize])));

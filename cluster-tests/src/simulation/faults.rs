@@ -114,6 +114,8 @@ factors! {
         MergePanic: "merge-panic", 25;
         /// An operator merges the keys of all partitions, and splits them again.
         Merge: "merge", 70;
+        /// An upgrade from the last release is finished, in either mode.
+        FinishUpgrade: "finish-upgrade", 60;
         /// Values that cannot be evicted fill the memory for a while.
         FullMemory: "full-memory", 100;
         /// One node of a settled cluster is killed, paused or cut off for long.
@@ -329,6 +331,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         }
         Fault::MergePanic => panics::during_merge(cluster).await,
         Fault::Merge => operator::merge_and_split(cluster),
+        Fault::FinishUpgrade => super::upgrade::finish(cluster).await,
         Fault::FullMemory => operator::fill_memory(cluster).await,
         Fault::NodeOutage => outages::of_a_settled_node(cluster, index, no).await,
         Fault::OutageAfterRestart => outages::after_restart(cluster, index, no).await,

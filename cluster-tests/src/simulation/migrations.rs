@@ -107,7 +107,7 @@ async fn scan(cluster: &Cluster, pause_ms_max: u64) -> Option<Vec<String>> {
     None
 }
 
-async fn list_keys(cluster: Arc<Cluster>) {
+pub(super) async fn list_keys(cluster: Arc<Cluster>) {
     let stored: Vec<String> = ('a'..='z').map(|first| format!("{first}-listed")).collect();
     let mset: Vec<&str> = ["MSET"].into_iter().chain(stored.iter().flat_map(|key| [key, ""])).collect();
     while !cluster.load_is_over() && ask(&cluster, &mset).await.is_none() {}

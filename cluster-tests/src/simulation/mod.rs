@@ -60,6 +60,7 @@ mod streams;
 mod swarm;
 mod timed;
 mod transactions;
+mod upgrade;
 mod zones;
 
 pub use coverage::Coverage;

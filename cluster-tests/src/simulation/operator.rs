@@ -32,12 +32,16 @@ pub(super) fn merge_and_split(cluster: &Arc<Cluster>) {
     spawn_on(ENV, order_merge_and_split(Arc::clone(cluster)));
 }
 
-pub(super) async fn order_merge_and_split(cluster: Arc<Cluster>) {
+pub(super) async fn order_merge(cluster: &Cluster) {
     // A simulated node cannot plan the co-location itself.
     let homes = cluster.metadata.latest_state().partitions[0].target.clone();
-    order(&cluster, KeyOrder::StaySpread(false)).await;
-    order(&cluster, KeyOrder::Colocate(homes)).await;
-    place_keys(&cluster, b"TOGETHER").await;
+    order(cluster, KeyOrder::StaySpread(false)).await;
+    order(cluster, KeyOrder::Colocate(homes)).await;
+    place_keys(cluster, b"TOGETHER").await;
+}
+
+pub(super) async fn order_merge_and_split(cluster: Arc<Cluster>) {
+    order_merge(&cluster).await;
     sleep(ms(below(1500))).await;
     record_fault(&cluster, "an operator splits the keys");
     place_keys(&cluster, b"SPREAD").await;

@@ -171,13 +171,15 @@ pub const COMMON: &[Row] = &[
     (Bug::ServedOvertakesRedirected, &[LowLoad], &[PlannedChanges]),
     (Bug::SlotsFollowLeaders, &[LowLoad], &[PlannedChanges]),
     (Bug::LeadersStayAway, &[LowLoad], &[PlannedChanges]),
+    (Bug::ConsolidationDropsWaiters, &[Pairs, Queues], &[FinishUpgrade]),
+    (Bug::SiblingsKeepTheirMaps, &[], &[FinishUpgrade]),
     (Bug::ScanNeverRestarts, &[Migrations, LowLoad], &[MetadataElection]),
 ];
 
 /// Bugs that take longer. The soak test searches for them.
 pub const RARE: &[Row] = &[
     (Bug::ReplicaBeginsUnderItsOldId, &[], &[Absence]),
-    (Bug::EmptiedAnswers, &[Contention], &[Merge, Slow]),
+    (Bug::EmptiedAnswers, &[Contention, PreviousLevel], &[Merge, Slow]),
     (Bug::OldItemsAreTaken, &[Scripts], &[CutLeader]),
     (Bug::DivergedSurvivorGoesOn, &[Scripts, LongPipelines, Checkpoints], &[KillBesideScript]),
 ];

@@ -74,19 +74,23 @@ async fn until_moving(cluster: &Cluster) {
     }
 }
 
-/// Kills one node, or all if their disks have every acknowledged write.
 async fn crash_during_change(cluster: &Arc<Cluster>) {
     for _ in 0..1 + below(2) {
         until_moving(cluster).await;
         sleep(ms(below(1500))).await;
-        let running = cluster.running();
-        let has_wal = cluster.network.nodes().iter().all(|node| node.member.replicas.wal().is_some());
-        match running.get(below(running.len() as u64) as usize) {
-            Some(_) if has_wal && chance(600) => power::cut_suddenly(cluster, false).await,
-            Some((index, no)) => crash_one(cluster, *index, *no),
-            None => {}
-        }
+        crash(cluster).await;
         cluster.until_served().await;
+    }
+}
+
+/// Kills one node, or all if their disks have every acknowledged write.
+pub(super) async fn crash(cluster: &Arc<Cluster>) {
+    let running = cluster.running();
+    let has_wal = cluster.network.nodes().iter().all(|node| node.member.replicas.wal().is_some());
+    match running.get(below(running.len() as u64) as usize) {
+        Some(_) if has_wal && chance(600) => power::cut_suddenly(cluster, false).await,
+        Some((index, no)) => crash_one(cluster, *index, *no),
+        None => {}
     }
 }
 

@@ -180,6 +180,8 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> (boo
     // The other runs have migrations of their own.
     if shape.has(Feature::Migrations) && shape.zones == 0 && !shape.factors.has_any(&[Fault::Resize]) {
         clients.extend(migrations::start(cluster).await);
+    } else if shape.factors.has_any(&[Fault::FinishUpgrade]) {
+        clients.push(Sim::spawn(migrations::list_keys(Arc::clone(cluster))));
     }
     cluster.network.set_conditions(shape.plan.conditions);
     if shape.zones > 0 {

@@ -80,9 +80,10 @@ impl Shape {
     }
 
     pub fn node_settings(&self) -> NodeSettings {
-        let (migrates, is_limited) = (self.has(Feature::Migrations), self.has(Feature::MemoryLimit));
+        let upgrades = self.factors.has_any(&[Fault::FinishUpgrade]);
+        let (migrates, is_limited) = (self.has(Feature::Migrations) || upgrades, self.has(Feature::MemoryLimit));
         // One partition splits as soon as a fourth node joins.
-        let ranges = if self.partitions == 1 && self.level() >= FeatureLevel::ONE_PARTITION {
+        let ranges = if self.partitions == 1 && (upgrades || self.level() >= FeatureLevel::ONE_PARTITION) {
             SHARDED_RANGES
         } else {
             self.partitions

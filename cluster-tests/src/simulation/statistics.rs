@@ -53,6 +53,7 @@ counters! {
     merged: "clusters with merged partitions",
     /// Runs in which they were split again.
     spread: "clusters that were split again",
+    converted: "upgrades that were finished in single-partition mode",
     key_migrated: "keys that migrated",
     shared_read: "reads under a shared lock",
     rule_learned: "learned affinity rules",

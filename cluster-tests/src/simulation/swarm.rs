@@ -213,6 +213,8 @@ const PERSISTENCE: &[Feature] = &[Feature::Checkpoints, Feature::Wal, Feature::S
 /// Factors, and the features of which each of them needs one.
 const NEEDS: &[(Factors, &[Feature])] = &[
     (faults(&[Fault::Resize]), &[Feature::Migrations]),
+    (faults(&[Fault::FinishUpgrade, Fault::MergePanic]), &[Feature::PreviousLevel]),
+    (faults(&[Fault::Merge]), &[Feature::PreviousLevel, Feature::Migrations]),
     (Factors::of(&[Feature::Migrations, Feature::OneReplica], &[Fault::Merge, Fault::MergePanic]), &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Lists, Feature::StringGroups, Feature::Scripts]),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
-/// How many partitions a cluster may add to those that it was founded with.
+/// How many partitions a layout may add to its initial ones.
 pub const ADDED_PARTITIONS_MAX: u16 = 256;
 /// The equal ranges into which a cluster of one partition splits (decision 0071).
 pub const SHARDED_RANGES: u16 = 12;
@@ -17,7 +17,8 @@ pub const PATTERN_BYTES_MAX: usize = 200;
 /// The partition of each slot. A partition has at most one range.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SlotMap {
-    /// The number of partitions that the cluster was founded with. They began with equal ranges.
+    /// The number of equal ranges that the map begins with: those that the cluster was founded with, or one once it has
+    /// been merged.
     pub initial: u16,
     /// The ranges that were split off, by first slot. Each ends at the next one, or with its initial range.
     pub splits: Vec<(Slot, PartitionId)>,
@@ -57,6 +58,12 @@ impl SlotMap {
     /// The partitions that have slots.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         (0..self.initial).map(PartitionId).chain(self.splits.iter().map(|(_, partition)| *partition))
+    }
+
+    /// The first slot of each range.
+    fn firsts(&self) -> impl Iterator<Item = Slot> {
+        let initial = (0..self.initial).map(|number| PartitionId(number).first_slot(self.initial));
+        initial.chain(self.splits.iter().map(|(first, _)| *first))
     }
 
     /// The number of ranges.
@@ -268,7 +275,7 @@ impl Layout {
 
     /// The pairs of source and target between which keys may have to move to reach the layout `next`.
     pub fn transfers_to(&self, next: &Self) -> BTreeSet<(PartitionId, PartitionId)> {
-        let firsts = self.slots.splits.iter().chain(&next.slots.splits).map(|(first, _)| *first);
+        let firsts = [self, next].into_iter().flat_map(|layout| layout.slots.firsts());
         let mut pairs: BTreeSet<_> =
             firsts.map(|slot| (self.slots.partition_of(slot), next.slots.partition_of(slot))).collect();
         for (Pattern { is_prefix, bytes }, _) in self.rules.iter().chain(&next.rules) {

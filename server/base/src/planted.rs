@@ -351,6 +351,10 @@ bugs! {
     OutageIsIgnored: "outage-is-ignored",
     /// The time in which a node was paused counts as an outage of the others.
     OwnPauseIsOutage: "own-pause-is-outage",
+    /// Clients that watch or await a key do not follow it into the first region.
+    ConsolidationDropsWaiters: "consolidation-drops-waiters",
+    /// The partitions that a consolidation has emptied do not learn of it with their regions.
+    SiblingsKeepTheirMaps: "siblings-keep-their-maps",
     /// A pipelined write runs although an earlier one has failed.
     WriteFollowsFailure: "write-follows-failure",
 }

@@ -96,6 +96,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &expire::STEP_BACK,
     &migration::BEGIN_RESTORE,
     &generic::flush::FLUSH_SLOTS,
+    &merge::CONSOLIDATE,
 ];
 
 #[cfg(test)]

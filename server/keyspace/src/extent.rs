@@ -8,13 +8,16 @@
 //! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no
 //! effect.
 
+use crate::consolidation::NOT_BEGUN;
 use crate::key_map::Ownership;
 use crate::storage::sizes::RegionSizes;
 use crate::store::Region;
 use crate::transactions::Transactions;
 use crate::{HashSeed, Keyspace, reclaim};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::PartitionId;
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, planted};
 
 /// Which keys a partition holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -99,6 +102,7 @@ impl Keyspace {
         Self {
             own: Region::new(seed),
             others: Vec::new(),
+            consolidated: NOT_BEGUN,
             extent: Extent::Own,
             map_epoch: PartitionMapEpoch::default(),
             is_born_alone: false,
@@ -214,13 +218,14 @@ impl Keyspace {
             })
             .collect();
         (self.extent, self.map_epoch, self.sizes) = (Extent::All, map_epoch, RegionSizes::default());
+        self.locate_items_by(self.transactions.ownership.clone().as_ref());
         let latest = self.others.iter().enumerate().max_by_key(|(_, region)| region.tick);
         self.latest = latest.filter(|(_, region)| region.tick > self.own.tick).map_or(0, |(at, _)| at + 1);
     }
 
     /// Splits a merged keyspace: returns the keys of all other partitions to their keyspaces, given in order. The
-    /// region for a `None` is dropped. The keyspaces get `extent` and `others_epoch`. Watched keys count as
-    /// changed.
+    /// region for a `None` is dropped. The keyspaces get `extent` and `others_epoch`, and the key map of a
+    /// consolidation. Watched keys count as changed.
     pub fn split(
         &mut self,
         others: Vec<Option<&mut Self>>,
@@ -230,7 +235,9 @@ impl Keyspace {
     ) {
         self.abandon_watches();
         reclaim::later(self.close_snapshot());
-        for (region, other) in std::mem::take(&mut self.others).into_iter().zip(others) {
+        let is_consolidating = std::mem::replace(&mut self.consolidated, NOT_BEGUN) != NOT_BEGUN;
+        let inherited = self.transactions.ownership.clone().filter(|_| is_consolidating);
+        for ((region, other), number) in std::mem::take(&mut self.others).into_iter().zip(others).zip(1..) {
             let Some(other) = other else {
                 reclaim::later(region);
                 continue;
@@ -240,6 +247,9 @@ impl Keyspace {
             let mut own = Self { own: region, extent, map_epoch: others_epoch, ..Self::new(other.seed()) };
             own.inherit_settings(other);
             own.transactions = std::mem::take(&mut other.transactions);
+            if let Some(Ownership { map, .. }) = inherited.clone().filter(|_| !planted(Bug::SiblingsKeepTheirMaps)) {
+                own.transactions.ownership = Some(Ownership { partition: PartitionId(number), map });
+            }
             own.select(database);
             reclaim::later(std::mem::replace(other, own));
         }

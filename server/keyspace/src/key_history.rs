@@ -109,7 +109,8 @@ pub fn read(keyspace: &Keyspace, id: u64, now: UnixMs) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     put_number(&mut out, keyspace.len() as u64);
     put_number(&mut out, now);
-    for region in keyspace.all() {
+    // A consolidation moves keys into the own region, which thus has their later changes.
+    for region in keyspace.others.iter().chain([&keyspace.own]) {
         put_bytes(&mut out, &region.key_histories.0.iter().find(|history| history.id == id)?.records);
     }
     Some(out)

@@ -115,7 +115,7 @@ impl KeyMap {
 
     /// The scan position of a key.
     pub fn position(&self, key: &[u8]) -> u64 {
-        self.seed.hash(key) >> (u64::BITS - Keyspace::SCAN_BITS)
+        Keyspace::position_of(self.seed.hash(key))
     }
 
     /// Whether all keys are where the layout says.

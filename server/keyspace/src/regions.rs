@@ -6,6 +6,7 @@
 use crate::cache::Annotation;
 use crate::collections::limits::Limits;
 use crate::collections::{CollectionKind, Edit};
+use crate::consolidation;
 use crate::databases::DatabaseStats;
 use crate::eviction::access_log::AccessLog;
 use crate::extent::Extent;
@@ -39,6 +40,8 @@ pub struct Keyspace {
     pub(super) own: Region,
     /// The regions of the other partitions, in order, if they are here.
     pub(super) others: Vec<Region>,
+    /// How far their items have moved into the own region.
+    pub(super) consolidated: consolidation::Cursor,
     pub(super) extent: Extent,
     pub(super) map_epoch: PartitionMapEpoch,
     /// Whether this is the only initial partition, which has all keys until it gets a key map.
@@ -67,24 +70,26 @@ impl Keyspace {
     }
 
     #[inline]
-    fn place(&self, slot: Slot) -> usize {
-        PartitionId::of_slot(slot, self.regions()).index()
+    fn place(&self, slot: Slot, hash: impl FnOnce() -> u64) -> usize {
+        let (place, (next, position)) = (PartitionId::of_slot(slot, self.regions()).index(), self.consolidated);
+        let has_moved = place < next || place == next && position > 0 && Self::position_of(hash()) < position;
+        if has_moved { 0 } else { place }
     }
 
-    /// The region of a slot.
+    /// The region of the key with this slot and hash.
     #[inline]
-    pub(super) fn of_slot(&self, slot: impl FnOnce() -> Slot) -> &Region {
-        if self.others.is_empty() { &self.own } else { self.among_several(slot()) }
-    }
-
-    #[inline]
-    fn among_several(&self, slot: Slot) -> &Region {
-        self.region(self.place(slot))
+    pub(super) fn of_located(&self, (slot, hash): (Slot, u64)) -> &Region {
+        if self.others.is_empty() { &self.own } else { self.region(self.place(slot, || hash)) }
     }
 
     #[inline]
     pub(super) fn of(&self, key: &[u8]) -> &Region {
-        self.of_slot(|| slot_of(key))
+        if self.others.is_empty() { &self.own } else { self.region(self.place_of(key)) }
+    }
+
+    #[inline(never)]
+    fn place_of(&self, key: &[u8]) -> usize {
+        self.place(slot_of(key), || self.hash(key))
     }
 
     /// Saves the next command, whose only key has this slot and hash, from computing the slot for each lookup.
@@ -109,12 +114,12 @@ impl Keyspace {
 
     #[inline]
     pub(super) fn place_of_hashed(&self, hash: u64, key: &[u8]) -> usize {
-        if self.others.is_empty() { 0 } else { self.place(self.slot_of(hash, key)) }
+        if self.others.is_empty() { 0 } else { self.place(self.slot_of(hash, key), || hash) }
     }
 
     #[inline(always)]
     pub(super) fn of_hashed_mut(&mut self, hash: u64, key: &[u8]) -> &mut Region {
-        if self.others.is_empty() { &mut self.own } else { self.change(self.slot_of(hash, key)) }
+        if self.others.is_empty() { &mut self.own } else { self.change(self.slot_of(hash, key), hash) }
     }
 
     pub(super) fn region_mut(&mut self, place: usize) -> &mut Region {
@@ -125,12 +130,12 @@ impl Keyspace {
     /// The region of `key`, for a change. Ticks increase monotonically across all regions.
     #[inline]
     pub(super) fn of_mut(&mut self, key: &[u8]) -> &mut Region {
-        if self.others.is_empty() { &mut self.own } else { self.change(slot_of(key)) }
+        if self.others.is_empty() { &mut self.own } else { self.change_at(self.place_of(key)) }
     }
 
     #[inline(never)]
-    fn change(&mut self, slot: Slot) -> &mut Region {
-        self.change_at(self.place(slot))
+    fn change(&mut self, slot: Slot, hash: u64) -> &mut Region {
+        self.change_at(self.place(slot, || hash))
     }
 
     #[inline]

@@ -315,6 +315,22 @@ proptest! {
     }
 
     #[test]
+    fn consolidation_changes_nothing(ops in prop::collection::vec((op(), prop::bool::weighted(0.15)), 1..300)) {
+        let mut pair = Pair::new(true);
+        for (number, (op, consolidates)) in ops.iter().enumerate() {
+            pair.step(number, op);
+            if *consolidates {
+                pair.step_for_all(&Op::Touched);
+                consolidation::tests::step(&mut pair.several[0]);
+                // Clients that await a moved key are woken once.
+                pair.several[0].take_touched();
+            }
+        }
+        pair.several[0].transactions = Transactions::default();
+        pair.compare();
+    }
+
+    #[test]
     fn merging_changes_nothing(before in prop::collection::vec(op(), 0..150), after in prop::collection::vec(op(), 1..150)) {
         let mut pair = Pair::new(false);
         for (number, op) in before.iter().enumerate() {

@@ -38,6 +38,9 @@ impl Keyspace {
     /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the
     /// number of the region. An item that exists from the first step to the last is visited at least once.
     pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64 {
+        if self.is_consolidating() {
+            return self.scan_as_one(|region, visit| region.scan(from, count, now, visit), visit);
+        }
         let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
         let mut seen = 0;
         while place <= self.others.len() {
@@ -62,21 +65,10 @@ impl Keyspace {
         now: UnixMs,
         visit: &mut dyn FnMut(&[u8], StoredItem<'_>),
     ) -> u64 {
-        const SHIFT: u32 = u64::BITS - Region::SCAN_BITS;
-        let (first, mut seen, mut last) = (from >> Self::SCAN_BITS, 0, None);
-        for (place, Region { items, .. }) in (0..).zip(self.all()).skip(first as usize) {
-            for hash in items.heap.protection.blessed().range(if place == first { from << SHIFT } else { 0 }..) {
-                let position = place << Self::SCAN_BITS | hash >> SHIFT;
-                if last.replace(position) != Some(position) && seen >= count.max(1) {
-                    return position;
-                }
-                seen += 1;
-                if let Some(found) = items.find_by_hash(*hash).filter(|found| !items.heap.is_expired(found.at, now)) {
-                    visit(items.heap.key(found.at), items.heap.item_at(found.at, now));
-                }
-            }
+        match self.is_consolidating() {
+            true => self.scan_as_one(|region, visit| scan_blessed([region], from, count, now, visit), visit),
+            false => scan_blessed(self.all(), from, count, now, visit),
         }
-        0
     }
 
     /// Visits the keys of all items that have not expired at `now`.
@@ -88,6 +80,12 @@ impl Keyspace {
 
     /// The bits of a scan position within a region.
     pub const SCAN_BITS: u32 = Region::SCAN_BITS;
+
+    /// The scan position of a hash within a region.
+    #[inline]
+    pub(crate) fn position_of(hash: u64) -> u64 {
+        hash >> (u64::BITS - Self::SCAN_BITS)
+    }
 
     /// Visits about `count` items of the database from a position on, 0 being the beginning, without those that have
     /// expired at `now`. Returns the position from which to continue; `None` at the end.
@@ -102,6 +100,30 @@ impl Keyspace {
             None => (place < self.others.len()).then_some((place as u64 + 1) << 32),
         }
     }
+}
+
+fn scan_blessed<'a>(
+    regions: impl IntoIterator<Item = &'a Region>,
+    from: u64,
+    count: usize,
+    now: UnixMs,
+    visit: &mut dyn FnMut(&[u8], StoredItem<'_>),
+) -> u64 {
+    const SHIFT: u32 = u64::BITS - Region::SCAN_BITS;
+    let (first, mut seen, mut last) = (from >> Region::SCAN_BITS, 0, None);
+    for (place, Region { items, .. }) in (0..).zip(regions).skip(first as usize) {
+        for hash in items.heap.protection.blessed().range(if place == first { from << SHIFT } else { 0 }..) {
+            let position = place << Region::SCAN_BITS | hash >> SHIFT;
+            if last.replace(position) != Some(position) && seen >= count.max(1) {
+                return position;
+            }
+            seen += 1;
+            if let Some(found) = items.find_by_hash(*hash).filter(|found| !items.heap.is_expired(found.at, now)) {
+                visit(items.heap.key(found.at), items.heap.item_at(found.at, now));
+            }
+        }
+    }
+    0
 }
 
 /// A callback that receives each key, its item, and their memory usage.

@@ -114,6 +114,26 @@ impl Watches {
         }
     }
 
+    /// Removes the watched and awaited keys that go to another region, which [absorbs](Watches::absorb) them.
+    pub(super) fn take_where(&mut self, is_moving: impl Fn(&[u8]) -> bool) -> Self {
+        let tokens = self.tokens.extract_if(|key, _| is_moving(key)).collect();
+        let awaited = self.awaited.extract_if(|key, _| is_moving(key)).collect();
+        let mut taken = Self { tokens, awaited, ..Self::default() };
+        taken.shrink();
+        self.shrink();
+        taken
+    }
+
+    /// Adds the keys of `other`. Awaited ones count as touched, since their leases have ended.
+    pub(super) fn absorb(&mut self, other: Self) {
+        self.any |= other.any;
+        self.tokens.extend(other.tokens);
+        for key in other.awaited.into_keys() {
+            self.expect(&key);
+            self.touch(key);
+        }
+    }
+
     /// Like `signal`, for all watched and awaited keys for which `changed` returns true. Sets their tokens.
     pub(super) fn signal_all(&mut self, changed: impl Fn(&[u8]) -> bool) {
         self.tokens.retain(|key, tokens| {

@@ -88,12 +88,20 @@ impl MetadataState {
 
     /// Whether single-partition mode begins by the switch of decision 0027. Otherwise keys migrate into one partition.
     pub fn uses_switch(&self) -> bool {
-        self.level < FeatureLevel::ONE_PARTITION || self.initial_partitions() != 1
+        self.level < FeatureLevel::ONE_PARTITION
+    }
+
+    /// Whether the switch back to sharded mode may begin. Once the upgrade is finished, it must divide no keys.
+    pub fn may_leave_switch(&self) -> bool {
+        if self.uses_switch() { !self.keys.stay_merged } else { self.has_one_partition() || self.tolerates_loss() }
     }
 
     /// The number of equal ranges with which sharded mode begins.
     pub fn base_ranges(&self) -> u16 {
-        if self.uses_switch() { self.initial_partitions() } else { SHARDED_RANGES }
+        match self.initial_partitions() {
+            1 if !self.uses_switch() => SHARDED_RANGES,
+            initial => initial,
+        }
     }
 
     /// The slot ranges that the partitions have, or will have after the migration.
@@ -103,7 +111,7 @@ impl MetadataState {
 
     /// Whether the first partition has all keys, or all partitions are kept on its nodes for that.
     pub fn is_single_partition(&self) -> bool {
-        self.keys.is_bound() || !self.uses_switch() && self.has_initial_layout()
+        self.keys.is_bound() || !self.uses_switch() && self.has_one_partition()
     }
 
     /// Whether a partition was just added, and keys wait for it to get its replicas.
@@ -118,6 +126,12 @@ impl MetadataState {
     /// Whether all keys are in the partitions of their initial slot ranges, and are to stay there.
     pub fn has_initial_layout(&self) -> bool {
         self.plan.as_ref().is_none_or(|plan| plan.is_reached && plan.layout.is_initial())
+    }
+
+    /// Whether all keys are in the first partition by the layout, and are to stay there.
+    pub fn has_one_partition(&self) -> bool {
+        let is_reached = |plan: &LayoutPlan| plan.is_reached && plan.layout.has_one_partition();
+        self.plan.as_ref().map_or(self.initial_partitions() == 1, is_reached)
     }
 
     pub(super) fn set_affinity(&mut self, affinity: Affinity) -> MetadataResponse {
@@ -141,11 +155,12 @@ impl MetadataState {
         if self.tolerates_loss() {
             return Err(Refused::FixedLayout);
         }
-        if !plan.layout.is_valid() || plan.layout.slots.initial != self.initial_partitions() {
+        let is_conversion = plan.layout.slots.initial != self.planned_slots().initial;
+        if !plan.layout.is_valid() || is_conversion && (self.uses_switch() || !plan.layout.has_one_partition()) {
             return Err(Refused::BadSetting("the layout".to_owned()));
         }
         let is_next = plan.version == self.plan.as_ref().map_or(0, |plan| plan.version) + 1;
-        if !is_next || self.keys.is_bound() && !plan.layout.is_initial() {
+        if !is_next || self.keys.is_bound() && !plan.layout.is_initial() || self.keys.under_way && is_conversion {
             return Err(Refused::Outdated);
         }
         if !plan.layout.is_initial() && self.is_single_partition() && self.is_set("notify-keyspace-stream") {
@@ -161,7 +176,7 @@ impl MetadataState {
     pub(super) fn note_layout_reached(&mut self, version: u64) -> MetadataResponse {
         let plan = self.plan.as_mut().filter(|plan| plan.version == version).ok_or(Refused::Outdated)?;
         self.epoch += u64::from(!std::mem::replace(&mut plan.is_reached, true));
-        self.keys.colocating &= self.uses_switch() || !self.has_initial_layout();
+        self.keys.colocating &= self.uses_switch() || !self.has_one_partition();
         Ok(Applied::Done)
     }
 
@@ -209,7 +224,7 @@ impl MetadataState {
                 self.keys.is_busy = is_busy;
             }
             KeyOrder::Colocate(_) if self.keys.map_epoch.is_single_partition() || self.keys.under_way => {}
-            KeyOrder::Colocate(_) if !self.uses_switch() && self.has_initial_layout() => self.keys.colocating = false,
+            KeyOrder::Colocate(_) if !self.uses_switch() && self.has_one_partition() => self.keys.colocating = false,
             KeyOrder::Colocate(homes) => {
                 if !homes.is_empty() {
                     self.set_target(self.target_epoch, vec![homes.clone(); self.partitions.len()])?;
@@ -230,7 +245,7 @@ impl MetadataState {
         }
         // Partitions can skip no epoch, and a node completes only the one before its own.
         let is_early = self.keys.under_way && self.level >= FeatureLevel::SERIAL_MERGES;
-        if is_early || !merged && self.keys.stay_merged || merged && !self.uses_switch() {
+        if is_early || !merged && !self.may_leave_switch() || merged && !self.uses_switch() {
             return Err(Refused::Outdated);
         }
         if merged && !self.has_initial_layout() {

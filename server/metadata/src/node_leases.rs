@@ -73,7 +73,7 @@ pub fn wants_misses(settings: &Values) -> bool {
 impl MetadataState {
     /// Whether the keys of a lost partition become misses.
     pub fn tolerates_loss(&self) -> bool {
-        let is_split = || self.plan.as_ref().is_some_and(|plan| plan.is_reached && !plan.layout.is_initial());
+        let is_split = || self.plan.as_ref().is_none_or(|plan| plan.is_reached) && !self.has_one_partition();
         self.prepares_for_loss() && (self.uses_switch() || is_split())
     }
 

@@ -153,6 +153,9 @@ impl Cluster {
 
     fn unfinished_migration(&self) -> Option<String> {
         let state = self.metadata.latest_state();
+        if !state.uses_switch() && state.keys.map_epoch.is_single_partition() {
+            return Some("the partitions have not been converted".into());
+        }
         state.plan.as_ref().filter(|plan| !plan.is_reached).map(|plan| format!("keys have not migrated to {plan:?}"))
     }
 

@@ -24,14 +24,15 @@ pub fn has_outgrown_one_partition(state: &MetadataState) -> bool {
     weights(state).len() > state.replicas()
 }
 
-/// The plan that should follow the current one, if that is outdated. A cluster that `is_to_merge` its keys needs the
-/// initial layout.
+/// The plan that should follow the current one, if that is outdated. A cluster that `is_to_merge` its keys needs one
+/// partition, or the initial layout for the switch.
 pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan> {
     // A merge is never urgent, and the replicas that leave a draining node would have to catch up with its writes.
     let may_merge = state.nodes.values().all(|node| node.state != NodeState::Draining);
     revise(state, |next, free| {
         if is_to_merge {
-            *next = may_merge.then(|| initial_plan(state))?;
+            let partitions = if state.uses_switch() { state.initial_partitions() } else { 1 };
+            *next = may_merge.then(|| initial_plan(partitions))?;
         } else {
             if next.layout.has_one_partition() && !state.uses_switch() {
                 // A group would need distributed transactions while it migrates, so it stays where it is.
@@ -96,8 +97,8 @@ pub fn merge(state: &MetadataState, partition: PartitionId) -> Option<LayoutPlan
     })
 }
 
-fn initial_plan(state: &MetadataState) -> LayoutPlan {
-    let layout = Layout::initial(state.initial_partitions());
+fn initial_plan(partitions: u16) -> LayoutPlan {
+    let layout = Layout::initial(partitions);
     LayoutPlan { version: 0, is_reached: false, layout, groups: BTreeMap::new(), load_splits: Vec::new() }
 }
 
@@ -109,8 +110,9 @@ fn revise(state: &MetadataState, edit: impl FnOnce(&mut LayoutPlan, &mut Free) -
     if state.tolerates_loss() {
         return None;
     }
-    let (initial, first) = (initial_plan(state), state.initial_partitions());
+    let initial = initial_plan(state.initial_partitions());
     let current = state.plan.as_ref().unwrap_or(&initial);
+    let first = current.layout.slots.initial;
     let (mut next, used) = (current.clone(), BTreeSet::from_iter(current.layout.partitions()));
     let free = (first..first + ADDED_PARTITIONS_MAX).map(PartitionId).filter(|id| !used.contains(id));
     edit(&mut next, &mut Vec::from_iter(free).into_iter())?;
@@ -135,7 +137,7 @@ fn ranges_wanted(state: &MetadataState) -> usize {
     let base = usize::from(state.base_ranges());
     // Some sizes need fewer ranges than smaller ones do. A cluster that grows merges none for that.
     let ranges = (state.replicas() + 1..=nodes).map(|nodes| fewest_ranges(base, nodes)).max().unwrap_or(base);
-    ranges.min(usize::from(state.initial_partitions()) + usize::from(ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX)
+    ranges.min(usize::from(state.planned_slots().initial) + usize::from(ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX)
 }
 
 /// The fewest slot ranges with which every node leads one, and none more than a quarter above its share. Each range has

@@ -149,9 +149,10 @@ pub(super) fn step_from_cursor(
     // region.
     let (own, partitions) =
         tagged_partition(context, page.options.pattern).unwrap_or((PartitionId(0), context.keyspace.regions()));
-    let cursor = match context.keyspace.ownership() {
+    let consolidating = context.keyspace.transactions().ownership().filter(|_| context.keyspace.is_consolidating());
+    let cursor = match context.keyspace.ownership().or(consolidating) {
         // A merge has moved keys behind the cursor.
-        Some(own) if own.owns_all() && cursor.under(&own.map).may_have_missed(&own.map) => {
+        Some(own) if context.keyspace.holds_all() && cursor.under(&own.map).may_have_missed(&own.map) => {
             cursor.rewound().under(&own.map)
         }
         Some(own) => cursor.under(&own.map),

@@ -46,18 +46,21 @@ impl KeyPlacement {
         node.request_key_plan(KeyOrder::StaySpread(single == Some(false))).await?;
         node.request_key_plan(KeyOrder::StayMerged(single == Some(true))).await?;
         let Some(single) = single else { return node.request_key_plan(KeyOrder::Colocate(Vec::new())).await.map(drop) };
-        if !single && self.router.routes.is_switched() {
-            self.merge_or_split_keys(false).await?;
-        }
         let has_arrived = || {
             let map = self.router.routes.sharded_map();
             let is_split = map.layout.slots.count() > 1 && !self.router.may_be_migrating();
             if single { self.router.routes.is_single_partition() } else { is_split }
         };
+        self.wait_briefly(has_arrived).await;
+        Ok(())
+    }
+
+    /// Waits some seconds for the keys to arrive somewhere, and returns whether they have.
+    pub(super) async fn wait_briefly(&self, has_arrived: impl Fn() -> bool) -> bool {
         let give_up_ns = self.router.now().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
         while !has_arrived() && self.router.now().boot_ns < give_up_ns {
             (self.router.env.sleep)(PLACEMENT_PAUSE).await;
         }
-        Ok(())
+        has_arrived()
     }
 }

@@ -9,9 +9,7 @@ use crate::batch::{Failure, own_keys};
 use crate::commit::AbortReason;
 use crate::commit::attempt::{Attempt, Patience};
 use bytes::BytesMut;
-use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
-use larder_config::setting;
 use larder_engine::CommandSpec;
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::encoded_batch;
@@ -21,7 +19,6 @@ use larder_engine::internal::migration::{
 use larder_engine::internal::transaction::Intent;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
-use larder_engine::node::CheckpointRequest;
 use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
 use larder_keyspace::transactions::LockMode;
 use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
@@ -242,10 +239,15 @@ impl Migrator {
             self.skips_left = left;
             return Some(false);
         }
-        let Some(plan) = state.plan.as_ref().filter(|_| !placement.router.routes.is_switched()) else {
-            return Some(false);
+        let Some(plan) = &state.plan else { return Some(false) };
+        let result = match placement.router.routes.is_switched() || state.keys.map_epoch.is_single_partition() {
+            false => self.step(placement, state, plan).await,
+            true if state.uses_switch() || !plan.layout.has_one_partition() => return Some(false),
+            true => {
+                report_if_reached(placement, plan).await;
+                placement.consolidate(state, plan).await
+            }
         };
-        let result = self.step(placement, state, plan).await;
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
         self.was_out_of_memory = match result {
             Err(AbortReason::Overdue) => placement.router.memory.reserve_bytes().is_some(),
@@ -289,7 +291,7 @@ impl Migrator {
                     Change::begin(placement, map, map.partitions()).await?.commit(next).await?;
                     if map.plan_version == plan.version {
                         tracing::info!(too_large = map.pins.len(), "keys have migrated");
-                        request_checkpoint(placement);
+                        placement.request_checkpoint();
                     }
                 }
             }
@@ -298,12 +300,7 @@ impl Migrator {
         } else if !map.pins.is_empty() {
             return self.unpin(placement, state, map).await;
         } else {
-            if let Some(metadata) =
-                placement.router.routes.metadata().filter(|_| !plan.is_reached && map.plan_version == plan.version)
-            {
-                // After a failure, the next call reports it again.
-                let _ = metadata.propose(MetadataCommand::LayoutReached(plan.version)).await;
-            }
+            report_if_reached(placement, plan).await;
             return Ok(false);
         }
         Ok(true)
@@ -440,11 +437,12 @@ fn item_bytes_max(placement: &KeyPlacement) -> usize {
     ITEM_BYTES_MAX.min(request_bytes_max(placement.router.node.settings().live()) / 4)
 }
 
-/// Without a write-ahead log, the keys that have moved are in no checkpoint of their new partitions.
-fn request_checkpoint(placement: &KeyPlacement) {
-    if !placement.router.routes.has_wal() && !placement.router.node.settings().get(setting!("save")).is_empty() {
-        let requested = placement.router.node.save(CheckpointRequest::Background, true);
-        (placement.router.env.spawn)(requested.map(drop).boxed());
+/// Tells the metadata group once all keys are where the plan says. After a failure, the next call does so again.
+async fn report_if_reached(placement: &KeyPlacement, plan: &LayoutPlan) {
+    let map = placement.router.routes.sharded_map();
+    let is_due = !plan.is_reached && map.is_settled() && map.plan_version == plan.version;
+    if let Some(metadata) = placement.router.routes.metadata().filter(|_| is_due) {
+        let _ = metadata.propose(MetadataCommand::LayoutReached(plan.version)).await;
     }
 }
 

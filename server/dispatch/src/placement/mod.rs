@@ -6,6 +6,7 @@
 
 pub(crate) mod affinity;
 pub(crate) mod choice;
+mod conversion;
 pub(crate) mod learning;
 pub(crate) mod load;
 pub(crate) mod migration;
@@ -25,9 +26,11 @@ use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::placement::layout;
 use larder_commands::generic::scan::SCAN;
+use larder_config::setting;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::migration::{REPAIR_MAP, encode_restore, needs_repair};
 use larder_engine::internal::transaction::Intent;
+use larder_engine::node::CheckpointRequest;
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_keyspace::transactions::LockMode;
@@ -311,14 +314,17 @@ impl KeyPlacement {
     fn awaits_groups(&self, state: &MetadataState) -> bool {
         let is_empty = || self.router.partition(PartitionId(0)).enter().is_some_and(|it| it.keyspace.total_len() == 0);
         let is_learning = self.learns_rules(state) && !self.has_learned.load(Relaxed) && !self.keys_stay_spread();
-        !state.uses_switch() && state.has_initial_layout() && is_learning && !is_empty()
+        !state.uses_switch() && state.has_one_partition() && is_learning && !is_empty()
     }
 
     async fn plan_layout(&self, state: &MetadataState) {
-        // A change to sharded mode needs all replicas, and a new partition must not start on a node that just failed.
-        let (is_complete, is_to_merge) = (self.reaches_all_hosts(state), self.wants_one_partition(state));
+        if !state.uses_switch() && state.keys.map_epoch.is_single_partition() {
+            return self.leave_switch(state).await;
+        }
+        let is_to_merge = self.wants_one_partition(state);
         if state.keys.is_bound() && !is_to_merge {
-            if is_complete
+            // A change to sharded mode needs all replicas.
+            if self.reaches_all_hosts(state)
                 && self.has_learned.load(Relaxed)
                 && (state.keys.is_busy || layout::has_outgrown_one_partition(state))
             {
@@ -326,14 +332,27 @@ impl KeyPlacement {
             }
             return;
         }
-        if !is_to_merge && self.awaits_groups(state) {
-            return;
+        if is_to_merge || !self.awaits_groups(state) {
+            self.propose_layout(state, is_to_merge).await;
         }
+    }
+
+    /// Without a write-ahead log, keys that have moved are in no checkpoint of their new partitions.
+    fn request_checkpoint(&self) {
+        if !self.router.routes.has_wal() && !self.router.node.settings().get(setting!("save")).is_empty() {
+            let requested = self.router.node.save(CheckpointRequest::Background, true);
+            (self.router.env.spawn)(requested.map(drop).boxed());
+        }
+    }
+
+    async fn propose_layout(&self, state: &MetadataState, is_to_merge: bool) {
         let Some((plan, metadata)) = layout::next_plan(state, is_to_merge).zip(self.router.routes.metadata()) else {
             return;
         };
         let (ranges, rules) = (plan.layout.slots.partitions().count(), plan.layout.rules.len());
-        let may_begin = is_complete || plan.layout.partitions().all(|id| state.partition(id).is_some());
+        // A new partition must not start on a node that just failed.
+        let may_begin =
+            self.reaches_all_hosts(state) || plan.layout.partitions().all(|id| state.partition(id).is_some());
         if may_begin && metadata.propose(MetadataCommand::PlanLayout(plan)).await.is_ok() {
             tracing::info!(ranges, rules, "keys will migrate to a new layout");
         }

@@ -1,5 +1,5 @@
-//! The switch between sharded mode and single-partition mode (decision 0027), for clusters that were founded with
-//! several partitions.
+//! The switch between sharded mode and single-partition mode (decision 0027), until the upgrade to feature level 6 is
+//! finished.
 
 use super::KeyPlacement;
 use futures::future::BoxFuture;
@@ -46,10 +46,19 @@ impl KeyPlacement {
     /// cluster is in that mode now.
     pub async fn merge_keys(&self) -> bool {
         if let Some(state) = self.state_without_switch() {
-            return state.has_initial_layout() && self.router.routes.is_single_partition();
+            let has_arrived = || {
+                self.router.routes.is_single_partition()
+                    && self.state_without_switch().is_some_and(|state| state.is_single_partition())
+            };
+            return has_arrived() || self.wants_one_partition(&state) && self.wait_briefly(has_arrived).await;
         }
         (self.router.routes.is_single_partition() || !self.keys_stay_spread())
             && self.merge_or_split_keys(true).await.is_ok()
+    }
+
+    /// Whether single-partition mode holds, or is to come.
+    pub fn expects_one_partition(&self) -> bool {
+        self.prefers_merge() || self.state_without_switch().is_some_and(|state| self.wants_one_partition(&state))
     }
 
     /// [`KeyPlacement::merge_keys`] for a command that can also run as a distributed transaction. If replicas are still
@@ -197,7 +206,12 @@ impl KeyPlacement {
                 false => Progress::Failed(MergeError { refused: true, reason: Refused::Migrating.to_string() }),
             };
         }
-        if !merged && !plan.under_way && self.router.node.settings().live().stores_notifications() {
+        let without_switch = self.state_without_switch();
+        if !merged && !plan.under_way && without_switch.as_ref().is_some_and(|state| !state.may_leave_switch()) {
+            return Progress::Failed(MergeError { refused: true, reason: Refused::Migrating.to_string() });
+        }
+        let stores_events = self.router.node.settings().live().stores_notifications();
+        if !merged && !plan.under_way && without_switch.is_none() && stores_events {
             return Progress::Failed(MergeError { refused: true, reason: Refused::EventStream.to_string() });
         }
         if merged && !plan.under_way && !self.has_initial_layout() {

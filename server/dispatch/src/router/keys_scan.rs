@@ -25,8 +25,8 @@ impl KeysScan {
         Self { options, pattern: pattern.to_vec() }
     }
 
-    /// Finds the keys on a replica, with this role and term. If those change, the search is refused and
-    /// begins again elsewhere.
+    /// Finds the keys on a replica, with this role and term. If those or the order of scans change, the search
+    /// is refused and begins again.
     ///
     /// This runs as a task on a core, between other tasks. A thread of its own would hold the lock nearly all the time,
     /// and every access to the partition would wait until the scheduler runs both threads.
@@ -41,10 +41,11 @@ impl KeysScan {
         let mut keys = ReplyBuffer::new(self.options.version);
         let (mut count, mut position) = (0, 0);
         keys.bound(partition.locked().await.reply_bytes_max());
+        let is_consolidating = partition.locked().await.keyspace.is_consolidating();
         loop {
             {
                 let mut state = partition.locked().await;
-                if (state.role, state.term) != (role, term) {
+                if (state.role, state.term, state.keyspace.is_consolidating()) != (role, term, is_consolidating) {
                     return SubBatchOutcome::Refused(Refusal::NotLeader(None));
                 }
                 state.keyspace.select(self.options.database);

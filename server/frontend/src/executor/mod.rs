@@ -354,7 +354,8 @@ impl ClientExecutor {
             }
             Prerequisite::EventStream => {
                 let placement = &self.runner.dispatcher.placement;
-                self.retry.lacks_event_stream = !(placement.prefers_merge() && Box::pin(placement.merge_keys()).await);
+                let is_ready = placement.expects_one_partition() && Box::pin(placement.merge_keys()).await;
+                self.retry.lacks_event_stream = !is_ready;
             }
             Prerequisite::Script => {
                 let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();

@@ -26,6 +26,7 @@ pub struct SnapshotLoader {
     /// The same for leases and feeds.
     cache: Vec<u8>,
     omitted: u64,
+    has_items: bool,
 }
 
 /// An item whose value is still missing fragments.
@@ -66,7 +67,8 @@ impl SnapshotLoader {
 
     /// Creates a loader that fills an empty `keyspace`, which may have any extent.
     pub fn into(keyspace: Keyspace) -> Self {
-        Self { keyspace, begun: HashMap::new(), transactions: Some(Vec::new()), cache: Vec::new(), omitted: 0 }
+        let transactions = Some(Vec::new());
+        Self { keyspace, begun: HashMap::new(), transactions, cache: Vec::new(), omitted: 0, has_items: false }
     }
 
     /// Creates a loader that skips the state of transactions, which is valid only in the partition that it is from. It
@@ -114,6 +116,11 @@ impl SnapshotLoader {
         if let [CACHE, fragment @ ..] = snapshot_part {
             self.cache.extend(fragment.iter().filter(|_| self.transactions.is_some()));
             return Ok(());
+        }
+        if self.keyspace.regions() > 1 && !std::mem::replace(&mut self.has_items, true) {
+            // The key map precedes the items, and says in which regions they belong.
+            let transactions = self.transactions.as_deref().and_then(Transactions::decode);
+            self.keyspace.locate_items_by(transactions.as_ref().and_then(Transactions::ownership));
         }
         let mut reader = PartReader::new(snapshot_part)?;
         let database = reader.database;

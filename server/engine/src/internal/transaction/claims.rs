@@ -6,7 +6,7 @@ use crate::exec::evict::is_eviction;
 use crate::exec::settle::{self, SETTLE};
 use crate::internal::digest::CHECK_DIGEST;
 use crate::internal::expire::{RELEASE_TTLS, REMOVE_EXPIRED, STEP_BACK};
-use crate::internal::merge::MERGE_OR_SPLIT;
+use crate::internal::merge::{CONSOLIDATE, MERGE_OR_SPLIT};
 use crate::internal::migration::REPAIR_MAP;
 use crate::internal::request_id::REQUEST_ID;
 use crate::internal::{LIST_CHANGES_ID, MARK_CHANGES_ID, SEARCH_STEP_ID};
@@ -37,7 +37,7 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
             id if id == reads::AWAIT.id => (&args[1], 2),
             id if id == reads::AGE.id => (&[], 1),
             id if id == SETTLE.id => (&[], 2),
-            id if id == MERGE_OR_SPLIT.id || id == REPAIR_MAP.id => return visit(Claim::All),
+            id if [MERGE_OR_SPLIT.id, CONSOLIDATE.id, REPAIR_MAP.id].contains(&id) => return visit(Claim::All),
             LIST_CHANGES_ID if planted(Bug::ChangesPassLocks) => return false,
             SEARCH_STEP_ID if planted(Bug::SearchPassesLocks) => return false,
             // These skip locked keys.
