@@ -174,7 +174,11 @@ fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Vec<V
 /// For each partition the master of its slots, if that is one node among the `fit` nodes, and otherwise all of those.
 fn prefer_masters(state: &MetadataState, fit: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
     let slots = state.planned_slots();
+    // The parts of a split by load share a master, and would gain no other node's CPU.
+    let splits = state.plan.iter().flat_map(|plan| &plan.load_splits).filter(|_| state.shards.ranges.is_some());
+    let split_off = BTreeSet::from_iter(splits.map(|(id, other)| id.max(other).0));
     let candidates = |(id, fit): (u16, &Vec<NodeNo>)| match state.shards.sole_master(PartitionId(id), &slots) {
+        _ if split_off.contains(&id) => fit.clone(),
         Some(master) if fit.contains(&master.node) && !planted(Bug::LeadersStayAway) => vec![master.node],
         _ => fit.clone(),
     };
