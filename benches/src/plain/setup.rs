@@ -129,7 +129,7 @@ impl Setup {
         let partitions = self.partitions.map(|count| count.to_string());
         let mut flags = vec!["--save", ""];
         flags.extend(partitions.iter().flat_map(|count| ["--partitions", count]));
-        // A small cluster would switch to sharded mode for such a client anyway, but in the middle of a run.
+        // Such a client is measured against a Valkey Cluster, which has several masters.
         if options.route == Route::Leaders && !options.flags.iter().any(|flag| flag.starts_with("--keys")) {
             flags.extend(["--keys", "spread"]);
         }

@@ -93,6 +93,8 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
     until_layout(client, (5, 1), &mut work);
     let committed =
         |client: &mut Client| json(client, "LARDER STATUS JSON")["transactions"]["committed"].as_u64().unwrap();
+    // A node with an outdated key map needs one transaction to learn the new one.
+    (0..5).for_each(|node| work(&mut connect(&cluster, node)));
     let before = committed(client);
     (0..5).for_each(|node| work(&mut connect(&cluster, node)));
     assert_eq!(committed(client), before);
@@ -100,7 +102,7 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
     assert!(nodes.as_array().unwrap().iter().all(|node| node["copies"].as_u64() > Some(2)), "{nodes}");
     check(client);
     (3..5).for_each(|node| _ = client.call(&format!("LARDER DRAIN {}", cluster[node].address())));
-    until_layout(client, (2, 0), &mut work);
+    until_layout(client, (1, 0), &mut work);
     check(client);
 }
 

@@ -1,6 +1,6 @@
 //! Keyspace notifications and client-side caching invalidations for changes on other nodes.
 
-use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, SWITCHING, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value, wait_until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -204,7 +204,8 @@ fn the_stream_is_refused_where_it_would_miss_events() {
     assert_eq!([small[2].say("SET a 1"), small[2].say("XLEN events")], ["OK", "1"]);
     drop(small);
 
-    let large = Cluster::start(4, &[SWITCHING, "--notify-keyspace-events", "A", "--notify-keyspace-stream", "events"]);
+    let flags = ["--partitions=12", "--notify-keyspace-events", "A", "--notify-keyspace-stream", "events"];
+    let large = Cluster::start(4, &flags);
     large.wait_balanced();
     assert!(large[0].say("SET a 1").starts_with("MISCONF notify-keyspace-stream"));
     wait_until("status names the cause", LIMIT, || {

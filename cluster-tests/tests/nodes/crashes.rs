@@ -2,7 +2,7 @@
 
 use crate::counting::{KEYS, check, count_up, start_all};
 use crate::process::replicas_held;
-use cluster_tests::process::{Cluster, SWITCHING, Value, View, wait_until};
+use cluster_tests::process::{Cluster, SHARDED, Value, View, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
@@ -146,7 +146,7 @@ fn remove_log(cluster: &Cluster, node: usize) {
 /// Replicas that are still loading never win over the disk of the node that they load from.
 #[test]
 fn a_node_that_is_killed_while_others_join_loses_nothing() {
-    let mut cluster = Cluster::start(1, &[FLAGS, &[SWITCHING]].concat());
+    let mut cluster = Cluster::start(1, &[FLAGS, &SHARDED].concat());
     let (keys, value) = (2000, vec![b'x'; 20_000]);
     let mut client = cluster[0].connect().unwrap();
     for key in 0..keys {

@@ -2,15 +2,14 @@
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use serde_json::Value as Json;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// Both are in the first of two partitions.
-const KEYS: [&str; 2] = ["b", "c"];
+pub const KEYS: [&str; 2] = ["b", "c"];
 
 /// Calls `work` until the status fulfills a condition.
-fn until(client: &mut Client, what: &str, holds: impl Fn(&Json) -> bool, mut work: impl FnMut(&mut Client)) {
+pub fn until(client: &mut Client, what: &str, holds: impl Fn(&Json) -> bool, mut work: impl FnMut(&mut Client)) {
     wait_until(what, LIMIT, || {
         work(client);
         let status: Json = serde_json::from_str(&client.call("LARDER STATUS JSON").text()).unwrap();
@@ -18,12 +17,12 @@ fn until(client: &mut Client, what: &str, holds: impl Fn(&Json) -> bool, mut wor
     });
 }
 
-fn ranges(status: &Json) -> Vec<&Json> {
+pub fn ranges(status: &Json) -> Vec<&Json> {
     status["partitions"].as_array().unwrap().iter().filter(|it| it["first_slot"] != 16384).collect()
 }
 
 /// Increments each key in turn by a script that takes 50 ms, on any machine.
-fn burn(client: &mut Client, keys: &[&str], count: &mut i64) {
+pub fn burn(client: &mut Client, keys: &[&str], count: &mut i64) {
     const SCRIPT: &[u8] = b"local function now() local t = redis.call('TIME') return t[1] * 1e6 + t[2] end \
         local stop = now() + 5e4 while now() < stop do for i = 1, 1e4 do end end return redis.call('INCR', KEYS[1])";
     for _ in 0..10 {
@@ -35,30 +34,15 @@ fn burn(client: &mut Client, keys: &[&str], count: &mut i64) {
 }
 
 #[test]
-fn a_small_cluster_goes_from_one_log_to_a_split_partition_and_back() {
+fn a_small_cluster_splits_under_load_and_merges_afterwards() {
     let cluster = Cluster::start(3, &["--split-after", "1", "--partitions", "2"]);
     let (client, mut count) = (&mut Client::connect(cluster[1].address(), LIMIT).unwrap(), 0);
-    let write = |client: &mut Client| (0..200).for_each(|key| _ = client.call(&format!("SET key:{key} 1")));
-    until(client, "one log", |status| status["together"] == true, write);
+    let is_merged = |status: &Json| status["together"] == true && ranges(status).len() == 1;
+    until(client, "one partition", is_merged, |_| {});
     let has_split = |status: &Json| matches!(ranges(status)[..], [old, _, new] if old["leader"] != new["leader"]);
     until(client, "a split", has_split, |client| burn(client, &KEYS, &mut count));
-    until(client, "a merge", |status| ranges(status).len() == 2, |_| {});
-    until(client, "one log again", |status| status["together"] == true, write);
+    until(client, "a merge", is_merged, |_| {});
     assert_eq!(KEYS.map(|key| client.call(&format!("INCR {key}")).integer()), [count + 1; 2]);
-    assert_eq!(client.call("DBSIZE").integer(), 202);
-
-    let address = SocketAddr::new(cluster[0].address().ip(), cluster[0].ports().cluster);
-    let mut aware = Client::connect(address, LIMIT).unwrap();
-    until(
-        client,
-        "a log for each master",
-        |status| status["together"] == false,
-        |_| {
-            (0..2000).for_each(|_| aware.queue(&[b"GET", b"b"]));
-            aware.flush().unwrap();
-            (0..2000).for_each(|_| _ = aware.read().unwrap());
-        },
-    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Offloaded commands do not block the node: commands on other keys go on, and a node keeps most of its leaderships.
 
-use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, SWITCHING};
+use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, SHARDED};
 use larder_protocol::slot_of;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Drop for StopAtEnd<'_> {
 
 #[test]
 fn offloaded_commands_block_neither_clients_nor_heartbeats() {
-    let cluster = Cluster::start(3, &[SWITCHING, NO_MERGES_BY_LOAD]);
+    let cluster = Cluster::start(3, &[&SHARDED[..], &[NO_MERGES_BY_LOAD]].concat());
     let mut client = Client::connect(cluster[0].address(), TIMEOUT).unwrap();
     let (element, number) = (vec![b'v'; 10_000], |at: u64| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 40).to_string());
     for _ in 0..50 {

@@ -1,6 +1,6 @@
 //! Scripts and functions on several nodes, while these are killed, restarted and joined.
 
-use cluster_tests::process::{Client, Cluster, Load, SWITCHING, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, Value, wait_until};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -89,49 +89,6 @@ fn a_script_takes_effect_wholly_or_not_at_all() {
         (client.words("LLEN done").unwrap().integer(), client.words("LLEN waiting").unwrap().integer());
     assert_eq!((done, done + waiting), (moved, 40_000));
     assert!(client.words("HVALS moved").unwrap().elements().iter().all(|count| count.text() == "1"));
-}
-
-/// Followers and the write-ahead log get only the second run of a script that was rolled back.
-#[test]
-fn a_script_merges_the_keys_only_when_it_leaves_its_slot() {
-    const LEAVES: &[u8] = b"redis.call('RPUSH', KEYS[1], 'script') return redis.call('INCR', 'elsewhere')";
-    for nodes in [1, 3] {
-        let mut cluster = Cluster::start(nodes, &[SWITCHING, "--appendonly", "yes"]);
-        let mut client = cluster[nodes - 1].connect().unwrap();
-        for number in 0..50 {
-            let count = eval(&mut client, "return redis.call('INCR', KEYS[1])", &["1", &format!("limit{number}")]);
-            assert_eq!(count.unwrap().integer(), 1);
-        }
-        assert!((0..nodes).all(|node| !cluster[node].log().contains("keys are merged")));
-        client.queue(&[b"RPUSH", b"list", b"before"]);
-        client.queue(&[b"EVAL", LEAVES, b"1", b"list"]);
-        client.queue(&[b"RPUSH", b"list", b"behind"]);
-        client.queue(&[b"INCR", b"elsewhere"]);
-        client.flush().unwrap();
-        assert_eq!([(); 4].map(|()| client.read().unwrap().integer()), [1, 1, 3, 2]);
-        assert!((0..nodes).any(|node| cluster[node].log().contains("keys are merged")));
-        let leader = cluster.foremost_leader();
-        cluster[leader].kill();
-        cluster[leader].start_again();
-        cluster.wait_ready();
-        let list = cluster[0].connect().unwrap().words("LRANGE list 0 -1").unwrap();
-        assert_eq!(list.elements().iter().map(Value::text).collect::<Vec<_>>(), ["before", "script", "behind"]);
-    }
-}
-
-#[test]
-fn a_long_pipeline_of_scripts_merges_a_small_cluster_unless_that_is_forbidden() {
-    for (keys, merges) in [("auto", true), ("spread", false)] {
-        let cluster = Cluster::start(2, &[SWITCHING, "--keys", keys]);
-        let mut client = cluster[0].connect().unwrap();
-        for number in 0..100 {
-            let key = format!("limit{}", number % 20);
-            client.queue(&[b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", key.as_bytes()]);
-        }
-        client.flush().unwrap();
-        (0..100).for_each(|number| assert_eq!(client.read().unwrap().integer(), number / 20 + 1));
-        assert_eq!((0..2).any(|node| cluster[node].log().contains("keys are merged")), merges);
-    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Searches on real nodes: during migrations and failovers, and in limited memory.
 
-use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, SWITCHING, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, SHARDED, Value, wait_until};
 use rustix::process::Signal;
 use std::ops::Range;
 use std::time::Duration;
@@ -181,7 +181,7 @@ fn followers_index_a_field_once_queries_use_it_regularly() {
 
 #[test]
 fn words_take_free_memory_only_and_a_full_cache_scans_for_them() {
-    let cluster = Cluster::start(1, &[SWITCHING, NO_COMPRESSION, "--maxmemory-policy", "allkeys-lru"]);
+    let cluster = Cluster::start(1, &[&SHARDED[..], &[NO_COMPRESSION, "--maxmemory-policy", "allkeys-lru"]].concat());
     let mut client = connect(&cluster[0]);
     call(&mut client, "FT.CREATE i SCHEMA short TEXT long TEXT");
     write_texts(&mut client, 0..4000);

@@ -1,6 +1,6 @@
 //! Slow and cordoned nodes, and lost majorities. The simulation checks the bounds on time.
 
-use cluster_tests::process::{Cluster, NO_MERGES_BY_LOAD, Node, SWITCHING, Value, run_larder, wait_until};
+use cluster_tests::process::{Cluster, NO_MERGES_BY_LOAD, Node, SHARDED, Value, run_larder, wait_until};
 use rustix::process::Signal;
 use std::io;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn wait_for(cluster: &Cluster, at: usize, of: usize, what: &str, holds: impl Fn(
 
 #[test]
 fn a_cordon_takes_the_leaderships_outlasts_a_restart_and_ends() {
-    let mut cluster = Cluster::start(3, &[SWITCHING, NO_MERGES_BY_LOAD]);
+    let mut cluster = Cluster::start(3, &[&SHARDED[..], &[NO_MERGES_BY_LOAD]].concat());
     let [at, name] = [0, 1].map(|node| cluster[node].address().to_string());
     let run = |words: &[&str]| run_larder(&[words, &["--node", &at]].concat()).unwrap();
     assert!(!run(&["cordon", "99"]).status.success());
@@ -43,7 +43,7 @@ fn a_cordon_takes_the_leaderships_outlasts_a_restart_and_ends() {
 
 #[test]
 fn a_node_that_is_short_of_cpu_is_named_and_avoided_until_it_recovers() {
-    let cluster = Cluster::start(3, &[SWITCHING, NO_MERGES_BY_LOAD]);
+    let cluster = Cluster::start(3, &[&SHARDED[..], &[NO_MERGES_BY_LOAD]].concat());
     let is_avoided = |node: &serde_json::Value| node["slow"]["cause"] == "cpu" && node["leads"] == 0;
     std::thread::scope(|scope| {
         let waiter = scope.spawn(|| {

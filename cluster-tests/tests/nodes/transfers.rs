@@ -1,7 +1,7 @@
 //! Transfers between accounts in different partitions: no backup, checkpoint, shutdown or crash has one by half.
 
 use crate::backups::{fill, larder, lone};
-use cluster_tests::process::{Client, Cluster, Node, SWITCHING, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, SHARDED, Value, wait_until};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -276,7 +276,7 @@ fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
 
 #[test]
 fn overlapping_requests_for_checkpoints_stay_coordinated() {
-    let cluster = spread(2, &[SWITCHING, "--save", "3600 1"]);
+    let cluster = spread(2, &[&SHARDED[..], &["--save", "3600 1"]].concat());
     let mut client = cluster[0].connect().unwrap();
     fill(&mut client, 1000, 10_000);
     assert_eq!(client.words("MSET a 1 b 2").unwrap().text(), "OK");

@@ -2,8 +2,10 @@
 //!
 //! `LARDER_EARLIER` names its program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
 
+mod conversion;
 mod low_level;
 mod migrations;
+mod switch;
 mod transfers;
 
 use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, leave_out, run_larder, wait_until};
@@ -31,6 +33,14 @@ fn earlier() -> Option<PathBuf> {
         leave_out("the earlier program in LARDER_EARLIER (cluster-tests/upgrade-from COMMIT builds one)");
     }
     program
+}
+
+/// A cluster that the earlier version has founded, and that runs this one.
+fn at_fifth_level(nodes: usize, flags: &[&str]) -> Option<Cluster> {
+    let mut cluster =
+        Cluster::start_at(vec![NodeSite { program: Some(earlier()?), ..NodeSite::default() }; nodes], flags);
+    restart_all(&mut cluster, Signal::TERM, None);
+    Some(cluster)
 }
 
 fn words(client: &mut Client, line: &str) -> String {

@@ -28,8 +28,8 @@ pub struct Cluster {
 
 /// The flag for a test that fills memory with filler values, which would compress to almost nothing.
 pub const NO_COMPRESSION: &str = "--compression=no";
-/// The flag for a cluster that starts sharded, and switches to single-partition mode while it is small.
-pub const SWITCHING: &str = "--partitions=12";
+/// The flags for a cluster that has twelve partitions from its start, however small it is.
+pub const SHARDED: [&str; 2] = ["--partitions=12", "--keys=spread"];
 /// The flag for a test in which load must neither split nor merge the partitions.
 pub const NO_MERGES_BY_LOAD: &str = "--split-after=0";
 

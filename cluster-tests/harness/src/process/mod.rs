@@ -36,7 +36,7 @@ mod windows;
 
 pub use authority::Authority;
 pub use binary::larder_binary;
-pub use cluster::{Cluster, NO_COMPRESSION, NO_MERGES_BY_LOAD, SWITCHING};
+pub use cluster::{Cluster, NO_COMPRESSION, NO_MERGES_BY_LOAD, SHARDED};
 pub use disk::SmallDisk;
 pub use failover::every_slot_writable;
 pub use late::late;

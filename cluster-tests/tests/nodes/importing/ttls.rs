@@ -1,7 +1,7 @@
 //! Followed keys expire only when their source says so, and get their TTLs however following ends.
 
 use super::*;
-use cluster_tests::process::SWITCHING;
+use cluster_tests::process::SHARDED;
 
 /// 1 January 2100.
 const LATER_MS: i64 = 4_102_444_800_000;
@@ -9,7 +9,7 @@ const LATER_MS: i64 = 4_102_444_800_000;
 #[test]
 fn keys_that_are_renewed_while_the_follower_stalls_arrive() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
-    let cluster = Cluster::start(3, &[SWITCHING]);
+    let cluster = Cluster::start(3, &SHARDED);
     let (mut there, mut here) = (redis.connect().unwrap(), cluster[2].connect().unwrap());
     there.words(&format!("SET copied v PXAT {LATER_MS}")).unwrap();
     let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
