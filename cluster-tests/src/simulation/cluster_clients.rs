@@ -82,11 +82,14 @@ async fn until_at_home(cluster: &Cluster, has_replica_ports: bool) {
     }
     let is_at_home = || {
         let shards = shards(cluster);
-        let leads = |(id, no): (u16, &NodeNo)| {
-            cluster.network.node(*no).is_some_and(|node| node.member.routes.partitions().by_id(PartitionId(id)).leads())
+        let slots = cluster.metadata.latest_state().planned_slots();
+        let leads = |id: PartitionId| {
+            let node = |home: Endpoint| cluster.network.node(home.node);
+            let is_led = |home| node(home).is_some_and(|node| node.member.routes.partitions().by_id(id).leads());
+            shards.sole_master(id, &slots).is_none_or(is_led)
         };
-        shards.homes.iter().copied().map(Endpoint::cluster_port).eq(shards.masters)
-            && (0..).zip(&shards.homes).all(leads)
+        shards.homes.iter().copied().map(Endpoint::cluster_port).eq(shards.masters.iter().copied())
+            && slots.partitions().all(leads)
     };
     sleep(ms(WATCHED_MS)).await;
     for _ in 0..RETURN_MS_MAX / 100 {

@@ -81,7 +81,9 @@ impl Shape {
 
     pub fn node_settings(&self) -> NodeSettings {
         let upgrades = self.factors.has_any(&[Fault::FinishUpgrade]);
-        let (migrates, is_limited) = (self.has(Feature::Migrations) || upgrades, self.has(Feature::MemoryLimit));
+        // The shown ranges follow the nodes, and the partitions have to follow, too.
+        let plans = upgrades || self.factors.has_any(&[Fault::PlannedChanges]) && !self.has(Feature::PreviousLevel);
+        let (migrates, is_limited) = (self.has(Feature::Migrations) || plans, self.has(Feature::MemoryLimit));
         // One partition splits as soon as a fourth node joins.
         let ranges = if self.partitions == 1 && (upgrades || self.level() >= FeatureLevel::ONE_PARTITION) {
             SHARDED_RANGES

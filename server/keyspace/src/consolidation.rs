@@ -75,7 +75,8 @@ impl Keyspace {
             _ if place > self.others.len() => (map.layout, map.migrations) = (Layout::initial(1), Vec::new()),
             _ => {
                 let region = self.region(place);
-                let steps = (region.total_len() / items).max(region.memory_bytes() / bytes) as u64 + 1;
+                let saved_bytes: usize = region.all_items().map(|(_, items)| items.saved_bytes()).sum();
+                let steps = (region.total_len() / items).max((region.memory_bytes() + saved_bytes) / bytes) as u64 + 1;
                 let end = from + (END - from).div_ceil(steps).min(END / 4);
                 let id = PartitionId(place as u16);
                 map = map.advanced(if end < END { (id, end) } else { (PartitionId(id.0 + 1), 0) });

@@ -8,11 +8,12 @@ use serde_json::Value as Json;
 
 const CONVERTED: &str = "the partitions have been converted";
 
-fn store(cluster: &Cluster, count: usize) {
+fn store(cluster: &Cluster, count: usize, repeats: usize) {
     let mut client = cluster[0].connect().unwrap();
     for first in (0..count).step_by(1000) {
         for number in first..first + 1000 {
-            client.queue(&[b"SET", format!("cached:{number}").as_bytes(), &[b'v'; 100], b"EX", b"3600"]);
+            let value = format!(r#"{{"id":{number},"name":"customer {number}","state":"active"}},"#).repeat(repeats);
+            client.queue(&[b"SET", format!("cached:{number}").as_bytes(), value.as_bytes(), b"EX", b"3600"]);
         }
         client.flush().unwrap();
         (0..1000).for_each(|_| assert_eq!(client.read().unwrap().text(), "OK"));
@@ -44,17 +45,19 @@ fn size(cluster: &Cluster) -> i64 {
 
 #[test]
 fn a_full_cache_is_converted_under_load_in_either_mode() {
-    for is_switched in [true, false] {
-        let flags = [NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory=32mb", "--maxmemory-policy=volatile-lru"];
+    for (is_switched, compression, repeats) in
+        [(true, NO_COMPRESSION, 2), (true, "--compression=auto", 10), (false, NO_COMPRESSION, 2)]
+    {
+        let flags = [compression, NO_MERGES_BY_LOAD, "--maxmemory=32mb", "--maxmemory-policy=volatile-lru"];
         let Some(mut cluster) = at_fifth_level(3, &[LOG, &flags].concat()) else { return };
         cluster[0].wait_reply("LARDER KEYS SPREAD", "OK");
         fill(&mut cluster[0].connect().unwrap());
-        store(&cluster, 250_000);
+        store(&cluster, 400_000, repeats);
         if is_switched {
             switch(&cluster);
         }
         let (before, keys) = (contents(&mut cluster[0].connect().unwrap()), size(&cluster));
-        assert!(keys < 240_000, "the cache is full");
+        assert!(keys < 390_000, "the cache is full");
         let mut worker = cluster[1].connect().unwrap();
         worker.queue(&[b"BLPOP", b"jobs", b"0"]);
         worker.flush().unwrap();
@@ -63,6 +66,11 @@ fn a_full_cache_is_converted_under_load_in_either_mode() {
 
         assert!(upgrade_at(&cluster[0], &["--finish"]).0);
         if is_switched {
+            wait_until("the masters list their keys meanwhile", LIMIT, || {
+                let list = |node: usize| cluster[node].connect_to_cluster_port().unwrap().call("KEYS big*");
+                let found: usize = (0..3).map(|node| list(node).elements().len()).sum();
+                if found == 3 { Ok(()) } else { Err(found) }
+            });
             until_converted(&cluster);
         } else {
             assert_eq!(cluster[0].say("LARDER KEYS AUTO"), "OK");
@@ -84,7 +92,7 @@ fn a_conversion_outlasts_crashes() {
     for mode in [LOG, CHECKPOINTS] {
         let Some(mut cluster) = at_fifth_level(3, mode) else { return };
         fill(&mut cluster[0].connect().unwrap());
-        store(&cluster, 300_000);
+        store(&cluster, 300_000, 2);
         switch(&cluster);
         let (before, keys) = (contents(&mut cluster[0].connect().unwrap()), size(&cluster));
         // This writes the checkpoints.
@@ -115,7 +123,7 @@ fn a_conversion_outlasts_crashes() {
 fn the_event_stream_misses_no_write_during_a_conversion() {
     for nodes in [1, 3] {
         let Some(mut cluster) = at_fifth_level(nodes, &["--save", ""]) else { return };
-        store(&cluster, 50_000);
+        store(&cluster, 50_000, 2);
         let settings = "notify-keyspace-events A notify-keyspace-stream events notify-keyspace-stream-max-len 1000000";
         cluster[0].wait_reply(&format!("CONFIG SET {settings}"), "OK");
         assert!(upgrade_at(&cluster[0], &["--finish"]).0);

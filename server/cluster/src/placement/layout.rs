@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The most partitions for affinity groups. Further groups share them.
 const GROUP_PARTITIONS_MAX: usize = 16;
+/// The most ranges into which one partition splits at once.
+const SPLIT_RANGES_MAX: u16 = ADDED_PARTITIONS_MAX / 2;
 /// The most partitions that are split off for their load.
 pub const LOAD_SPLITS_MAX: usize = 32;
 
@@ -22,6 +24,12 @@ fn weights(state: &MetadataState) -> Vec<u64> {
 /// Whether there are more nodes than one partition can use.
 pub fn has_outgrown_one_partition(state: &MetadataState) -> bool {
     weights(state).len() > state.replicas()
+}
+
+/// Whether one partition is enough for the nodes, and a later split could restore the initial ones.
+pub fn needs_only_one_partition(state: &MetadataState) -> bool {
+    let is_reversible = state.uses_switch() || state.planned_slots().initial <= SPLIT_RANGES_MAX;
+    is_reversible && !has_outgrown_one_partition(state)
 }
 
 /// The plan that should follow the current one, if that is outdated. A cluster that `is_to_merge` its keys needs one
@@ -45,7 +53,8 @@ pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan>
                 .map(|(id, _)| *id)
                 .filter(|id| next.layout.slots.range_of(*id).is_some())
                 .collect();
-            let (slots, base) = (&mut next.layout.slots, state.base_ranges());
+            let base = state.base_ranges().min(SPLIT_RANGES_MAX.max(next.layout.slots.initial));
+            let slots = &mut next.layout.slots;
             divide(slots, base, free);
             resize(slots, base, ranges_wanted(state), may_merge, &for_load, free);
             assign_groups(next, state, free);

@@ -70,6 +70,15 @@ impl CacheSteps {
         }
     }
 
+    /// Called when a partition knows of more holders.
+    async fn learn_holders(&self, known: &Holders, from: PartitionId) {
+        let _ = self.router.refresh_key_map(from).await;
+        if known.scope == Scope::All {
+            // The switch back is announced by the leader, and is in no key map.
+            (self.router.env.sleep)(RESTART_PAUSE).await;
+        }
+    }
+
     /// Runs `work`, but returns `None` if the set of stopped partitions changes first: `work` might never finish.
     async fn unless_stops_change<T>(&self, holders: &Holders, work: impl Future<Output = T>) -> Option<T> {
         let changed = async {
@@ -173,7 +182,7 @@ impl CacheSteps {
             };
             let mut replies = parts.iter().zip(known?).chain(parts.iter().zip(closed?));
             match replies.find(|(_, known)| !holders.are_all(*known)) {
-                Some(((partition, _), _)) => _ = self.router.refresh_key_map(*partition).await,
+                Some(((partition, _), _)) => self.learn_holders(&holders, *partition).await,
                 None => {
                     self.router.stats.cache_invalidations.add(1);
                     return Ok(());
@@ -200,7 +209,7 @@ impl CacheSteps {
             let known = self.ask_partitions(sender, holders.scope, &SET_FEED, steps.into_iter());
             let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
             match known?.into_iter().position(|known| !holders.are_all(known)) {
-                Some(at) => _ = self.router.refresh_key_map(ids[at]).await,
+                Some(at) => self.learn_holders(&holders, ids[at]).await,
                 // A feed at position 0 marks values as possibly stale, so stopped partitions must not miss it.
                 None if progress.is_some_and(|it| it.position > 0) || self.skip(skipped).await? => return Ok(()),
                 None => {}

@@ -5,11 +5,11 @@ use super::KeyPlacement;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_base::map_epoch::{KeyOrder, KeyPlan};
-use larder_cluster::placement::layout::has_outgrown_one_partition;
+use larder_cluster::placement::layout::needs_only_one_partition;
 use larder_config::setting;
 use larder_engine::node::MergeError;
 use larder_metadata::{MetadataState, Refused};
-use larder_replication::partition::{MergeOutcome, Partition};
+use larder_replication::partition::{MergeOutcome, Partition, Role};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -123,7 +123,7 @@ impl KeyPlacement {
         state.keys.stay_merged
             || !self.keys_stay_spread()
                 && (state.uses_switch() || !state.prepares_for_loss())
-                && (state.stays_single_partition() || !state.keys.is_busy && !has_outgrown_one_partition(state))
+                && (state.stays_single_partition() || !state.keys.is_busy && needs_only_one_partition(state))
     }
 
     /// Changes to single-partition mode if `merged` is set, and otherwise to sharded mode.
@@ -198,6 +198,11 @@ impl KeyPlacement {
         let partitions = self.router.routes.partitions().initial();
         let plan = self.router.node.key_plan();
         if self.router.routes.is_switched() == merged && !plan.under_way {
+            // A single node switches first, and its report may have been lost.
+            let reached = partitions[0].map_epoch();
+            if reached > plan.map_epoch && partitions.iter().all(|partition| partition.role() == Role::Solo) {
+                self.router.report_epoch_reached(reached);
+            }
             return Progress::Done;
         }
         if merged && !plan.under_way && self.state_without_switch().is_some() {

@@ -30,14 +30,16 @@ impl ShownSlots {
     fn new(ranges: &[(Range<Slot>, bool)], map: &KeyMap) -> Self {
         let may_have = |id: PartitionId, is_own: bool| {
             let mut wanted = ranges.iter().filter(|(_, own)| *own == is_own).map(|(range, _)| range);
-            let has_any_slot =
-                map.layouts().any(|layout| layout.has_rule_for(id)) || map.pins.values().any(|other| *other == id);
+            let has_any_slot = map.is_single
+                || map.layouts().any(|layout| layout.has_rule_for(id))
+                || map.pins.values().any(|other| *other == id);
             wanted.any(|wanted| {
                 let mut held = map.layouts().filter_map(|layout| layout.slots.range_of(id));
                 has_any_slot || held.any(|held| held.start < wanted.end && wanted.start < held.end)
             })
         };
-        let partitions: Vec<PartitionId> = map.partitions().into_iter().filter(|id| may_have(*id, true)).collect();
+        let holders = map.partitions().into_iter().filter(|id| map.holder(*id) == *id);
+        let partitions: Vec<PartitionId> = holders.filter(|id| may_have(*id, true)).collect();
         let shared = partitions.iter().copied().filter(|id| may_have(*id, false)).collect();
         let slots = ranges.iter().filter(|(_, is_own)| *is_own).map(|(range, _)| range.clone()).collect();
         Self { slots, partitions, shared }
@@ -138,5 +140,7 @@ mod tests {
         map.layout.rules.push((Pattern::prefix(b"queue:"), PartitionId(3)));
         map.pins.insert(b"large".into(), PartitionId(0));
         assert_eq!(upper_half(&map), [vec![0, 2, 3], vec![0, 3]]);
+        let switched = KeyMap { is_single: true, ..KeyMap::initial(12, Default::default()) };
+        assert_eq!(upper_half(&switched), [vec![0], vec![0]]);
     }
 }
