@@ -9,8 +9,10 @@ use super::full_cache::{LIMIT_BYTES, PERIOD_MS, Writer};
 use super::network::{below, chance};
 use super::power;
 use super::runtime::{MachineClock, current, ms, sleep};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::topology::NodeState;
 use larder_cluster::placement::layout::next_plan;
+use larder_keyspace::key_map::KeyMap;
 use larder_metadata::{LayoutPlan, MetadataCommand, PartitionRecord};
 use larder_replication::partition::Partition;
 use std::sync::Arc;
@@ -100,6 +102,12 @@ async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
     while current().now_ns() < end_ns && !cluster.network.judge.is_broken() {
         sleep(ms(50)).await;
         let state = cluster.metadata.latest_state();
+        // A large item stays where it is until it can move in pieces.
+        if state.uses_switch()
+            && cluster.network.nodes().iter().any(|it| has_only_pins(&it.member.routes.sharded_map()))
+        {
+            let _ = cluster.metadata.propose(None, MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await;
+        }
         let is_placed = |it: &PartitionRecord| {
             it.planned.is_none()
                 && it.voters.len() == it.target.len()
@@ -120,6 +128,10 @@ async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
     Some(format!("the change does not end: {}", cluster.describe()))
 }
 
+fn has_only_pins(map: &KeyMap) -> bool {
+    map.migrations.is_empty() && !map.pins.is_empty()
+}
+
 /// The data of all partitions, each at its largest replica.
 fn data_bytes(cluster: &Cluster) -> usize {
     let nodes = cluster.network.nodes();
@@ -137,7 +149,7 @@ fn bytes_in_transit(cluster: &Cluster) -> usize {
     let step_of = |replica: &Partition| {
         let state = replica.enter()?;
         let id = state.keyspace.transactions().range_holder()?;
-        Some((id, state.keyspace.transactions().lock_of(id)?.program.len()))
+        Some((id, state.keyspace.transactions().lock_of(id)?.prepared_bytes()))
     };
     let undecided: Vec<_> = replicas().filter(|it| it.is_first()).filter_map(|it| Some(step_of(&it)?.0)).collect();
     let steps = replicas().filter_map(|it| step_of(&it));
@@ -152,13 +164,21 @@ async fn watch(cluster: &Cluster, from: usize, to: usize) -> String {
         // The share that the guarantees give for nodes of this size.
         let missing = (fitting / 4 * 3).saturating_sub(data_bytes(cluster));
         if missing > 0 && missing > bytes_in_transit(cluster) {
-            return format!("the data has shrunk to {} bytes, where {fitting} fit", data_bytes(cluster));
+            return format!(
+                "the data has shrunk to {} bytes, where {fitting} fit: {}",
+                data_bytes(cluster),
+                cluster.describe()
+            );
         }
         for node in cluster.network.nodes() {
             let (budget, working) = (&node.member.budget, node.member.budget.working_memory());
             let held = budget.used_bytes() + working.incoming - budget.clients().load(Ordering::Relaxed);
             if held > budget.limit_bytes() / 4 * 5 {
-                return format!("node {} holds {held} bytes, with {working:?}", node.member.me.node);
+                return format!(
+                    "node {} holds {held} bytes, with {working:?}: {}",
+                    node.member.me.node,
+                    cluster.describe()
+                );
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Affinity rules and splits: keys migrate between partitions, and no client notices.
 
-use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, SHARDED, Value, run_larder, wait_until};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 use std::net::SocketAddr;
@@ -184,6 +184,37 @@ fn a_key_that_is_too_large_is_served_where_it_is_until_it_shrinks() {
         if list["rules"][0]["keys"] == 2 && list["notes"][0].is_null() { Ok(()) } else { Err(list) }
     });
     assert_eq!(client.call("GET {q}large").text(), "b");
+}
+
+#[test]
+fn large_values_move_in_pieces_through_a_full_cache() {
+    let cluster =
+        Cluster::start(3, &[&SHARDED[..], &[NO_COMPRESSION, "--maxmemory=64mb", "--appendonly=yes"]].concat());
+    let client = &mut connect(&cluster, 0);
+    let text = "x".repeat(1000);
+    for number in 0..12_000 {
+        client.queue(&[b"RPUSH", b"q:list", format!("{number}{text}").as_bytes()]);
+        client.queue(&[b"XADD", b"q:stream", b"*", b"field", &text.as_bytes()[..200]]);
+    }
+    (0..60_000).for_each(|number| client.queue(&[b"SET", format!("key:{number}").as_bytes(), text.as_bytes()]));
+    client.flush().unwrap();
+    (0..84_000).for_each(|_| assert!(!matches!(client.read().unwrap(), Value::Error(_))));
+    ["XGROUP CREATE q:stream g 0", "XREADGROUP GROUP g c STREAMS q:stream >", "EXPIRE q:list 3600"]
+        .iter()
+        .for_each(|command| _ = client.call(command));
+    let reads =
+        ["LRANGE q:list 5990 6010", "LLEN q:list", "PEXPIRETIME q:list", "XPENDING q:stream g", "XLEN q:stream"];
+    let (before, keys) = (reads.map(|read| client.call(read)), client.call("DBSIZE").integer());
+    assert!(keys < 60_000, "the cache is full");
+    client.call("LARDER AFFINITY ADD q q:*");
+    wait_until("both keys have moved", LIMIT, || {
+        let list = until_active(client, |_| {});
+        if list["rules"][0]["keys"] == 2 && list["notes"][0].is_null() { Ok(()) } else { Err(list) }
+    });
+    assert_eq!(reads.map(|read| client.call(read)), before);
+    let left = client.call("DBSIZE").integer();
+    // A node holds the list twice from the target's APPLY until that of the source.
+    assert!(left > keys - 12_000, "{left} of {keys} keys are left");
 }
 
 #[test]

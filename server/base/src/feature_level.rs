@@ -175,6 +175,8 @@ impl FeatureLevel {
     pub const RECORDED_RESTORES: Self = Self(6);
     /// A key map may put all keys into one partition, and cluster clients are shown slot ranges of their own.
     pub const ONE_PARTITION: Self = Self(6);
+    /// A large item migrates in pieces.
+    pub const MIGRATION_IN_PIECES: Self = Self(6);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.

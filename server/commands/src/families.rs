@@ -8,7 +8,7 @@ use crate::{
 use larder_engine::CommandSpec;
 use larder_engine::exec::{evict, settle};
 use larder_engine::internal::transaction::{self, reads, store};
-use larder_engine::internal::{expire, merge, migration, request_id};
+use larder_engine::internal::{expire, merge, migration, pieces, request_id};
 use larder_engine::services::transactional;
 
 /// All top-level commands, grouped by family.
@@ -97,6 +97,9 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &migration::BEGIN_RESTORE,
     &generic::flush::FLUSH_SLOTS,
     &merge::CONSOLIDATE,
+    &pieces::EXPORT_PIECE,
+    &pieces::STAGE,
+    &pieces::IMPORT_STAGED,
 ];
 
 #[cfg(test)]

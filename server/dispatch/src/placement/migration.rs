@@ -1,44 +1,34 @@
 //! Migrates keys to the planned layout (decision 0040).
 //!
-//! Every change of the key map is a distributed transaction that moves the keys concerned with it. It commits in the
-//! first partition, and fails if a participant has had another change since. So a migrator has no state that must
-//! survive, and two of them do no harm.
+//! Every [`Change`] of the key map commits in the first partition, and fails if a participant has had another change
+//! since. So a migrator has no state that must survive, and two of them do no harm.
 
 use super::KeyPlacement;
-use crate::batch::{Failure, own_keys};
+use super::change::{Change, Pieces};
+use crate::batch::Failure;
 use crate::commit::AbortReason;
-use crate::commit::attempt::{Attempt, Patience};
-use bytes::BytesMut;
-use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
-use larder_engine::CommandSpec;
+use crate::commit::attempt::Patience;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_engine::exec::budget::request_bytes_max;
-use larder_engine::exec::encoded_batch;
-use larder_engine::internal::migration::{
-    EXPORT, IMPORT, LIST_RANGE, LOCK_RANGE, ListedItem, Listing, REMOVE_MOVED, SET_MAP,
-};
-use larder_engine::internal::transaction::Intent;
-use larder_engine::internal::transaction::program::Step;
-use larder_engine::internal::transaction::reads::string_of;
-use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
-use larder_keyspace::transactions::LockMode;
+use larder_engine::internal::migration::ListedItem;
+use larder_keyspace::key_map::{END, KeyMap, Migration};
 use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
-use larder_protocol::scan;
 use larder_telemetry::WarningLimiter;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::yield_now;
 
 /// A step moves about this many items, or this much memory. Other clients of a core wait for each phase of it.
 const STEP_ITEMS: usize = 1024;
 const STEP_BYTES: usize = 1024 * 1024;
-/// The items of one command, whose memory is prefetched together.
-const COMMAND_ITEMS: usize = 32;
 /// The size of a step after a full node has refused one.
 const SMALL_STEP_BYTES: usize = 16 * 1024;
 /// Maximum listings to fill one step. A listing costs no log entry.
 const LISTINGS_MAX: usize = 32;
-/// A larger item would be locked for too long. It is pinned to its partition until it has shrunk.
+/// A larger item would hold up the other keys of its step. It is pinned to its partition, and moves alone afterwards.
+const SHARED_STEP_ITEM_BYTES_MAX: usize = 8 << 20;
+/// A larger item would be locked for too long. It stays pinned until it has shrunk.
 const ITEM_BYTES_MAX: usize = 64 << 20;
 const PINS_MAX: usize = 256;
 const UNPIN_PERIOD_NS: u64 = 2_000_000_000;
@@ -50,172 +40,6 @@ const STALLED_MIGRATIONS_MAX: usize = 16;
 /// Failed steps after which a migration counts as stalled, and the calls that it then skips between retries.
 const STALLED_FAILURES: u32 = 8;
 const STALLED_SKIPS: u32 = 8;
-/// How long a step waits for earlier transactions on its keys.
-const POLLS_MAX: u32 = 50;
-const POLL_PAUSE: Duration = Duration::from_millis(1);
-
-/// A change of the key map that is under way.
-struct Change<'a> {
-    placement: &'a KeyPlacement,
-    attempt: Attempt<'a>,
-    map: &'a KeyMap,
-    /// The participants that are not locked yet.
-    unlocked: BTreeSet<PartitionId>,
-    /// What each participant runs before it sets its map.
-    programs: BTreeMap<PartitionId, BytesMut>,
-    /// The targets that may import although a replica is full.
-    exempt: BTreeSet<PartitionId>,
-}
-
-fn push<'a>(
-    program: &mut BytesMut,
-    spec: &'static CommandSpec,
-    database: DatabaseNo,
-    words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
-) {
-    let step = Step { spec, options: own_keys(database), seed: 0, now: None, wants_reply: false };
-    step.encode_words(program, words);
-}
-
-impl<'a> Change<'a> {
-    /// Begins a change in which the first partition and `others` take part.
-    async fn begin(
-        placement: &'a KeyPlacement,
-        map: &'a KeyMap,
-        mut others: BTreeSet<PartitionId>,
-    ) -> Result<Self, AbortReason> {
-        let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
-        let mut attempt = Attempt::begin(&placement.resolver, intent);
-        attempt.awaits_apply = true;
-        others.insert(intent.commit_partition);
-        // No key is locked for a step that a partition without a majority would hold up.
-        let now_ns = placement.router.now().boot_ns;
-        let doubtful: Vec<_> =
-            others.iter().copied().filter(|id| !placement.router.liveness.is_responsive(*id, now_ns)).collect();
-        placement.router.until_free(&doubtful, Some(&[])).await.map_err(AbortReason::Failed)?;
-        let programs = others.iter().map(|id| (*id, BytesMut::new())).collect();
-        Ok(Self { placement, attempt, map, unlocked: others, programs, exempt: BTreeSet::new() })
-    }
-
-    /// Locks the keys whose owners differ under `next` in these partitions, and prepares their programs. `growing` is
-    /// the database that needs memory for those.
-    async fn lock(
-        &mut self,
-        programs: BTreeMap<PartitionId, BytesMut>,
-        next: &KeyMap,
-        growing: Option<DatabaseNo>,
-    ) -> Result<(), AbortReason> {
-        let (id, next) = (self.attempt.id.to_bytes(), Arc::new(next.clone()));
-        let requests = programs.into_iter().map(|(partition, program)| {
-            let (mut bytes, growing) = (BytesMut::new(), growing.filter(|_| !program.is_empty()));
-            self.attempt.encode_prepare(&mut bytes, growing.unwrap_or_default(), growing.is_some(), &program, &[]);
-            if self.unlocked.remove(&partition) {
-                let next = Ownership { partition, map: Arc::clone(&next) }.encode();
-                let words = [&id[..], &self.map.last_change_of(partition).to_le_bytes(), &next];
-                encoded_batch::encode_words(&mut bytes, &LOCK_RANGE, own_keys(DatabaseNo::FIRST), words);
-            }
-            (partition, bytes)
-        });
-        let requests = requests.collect();
-        self.attempt.ask(requests).await.map(drop)
-    }
-
-    /// Locks the keys that leave `source` under `next`. Targets are locked with their imports, which saves each of them
-    /// a log entry.
-    async fn lock_source(&mut self, source: PartitionId, next: &KeyMap) -> Result<(), AbortReason> {
-        self.lock([(source, BytesMut::new())].into(), next, None).await
-    }
-
-    /// An empty program for each participant that is not locked yet.
-    fn rest(&self) -> BTreeMap<PartitionId, BytesMut> {
-        self.unlocked.iter().map(|id| (*id, BytesMut::new())).collect()
-    }
-
-    /// The first locked items from a scan position on, once earlier transactions have released them.
-    async fn list(&mut self, source: PartitionId, from: u64) -> Result<Listing, AbortReason> {
-        let (mut bytes, id) = (BytesMut::new(), self.attempt.id.to_bytes());
-        encoded_batch::encode_words(
-            &mut bytes,
-            &LIST_RANGE,
-            own_keys(DatabaseNo::FIRST),
-            [&id[..], &from.to_le_bytes()],
-        );
-        for _ in 0..POLLS_MAX {
-            if let Some(listing) = string_of(self.attempt.ask(vec![(source, bytes.clone())]).await?[0].get(0)) {
-                return Listing::decode(listing).ok_or(AbortReason::Aborted);
-            }
-            (self.placement.router.env.sleep)(POLL_PAUSE).await;
-        }
-        Err(AbortReason::HeldUp(source))
-    }
-
-    /// Moves items to their owners under `next`, and commits that map.
-    async fn transfer(
-        mut self,
-        source: PartitionId,
-        items: &[ListedItem],
-        mut next: KeyMap,
-    ) -> Result<(), AbortReason> {
-        let Some(first) = items.first() else { return self.commit(next).await };
-        let mut placed: Vec<_> =
-            items.iter().map(|item| ((item.database, next.partition_of(&item.key)), item)).collect();
-        placed.sort_by_key(|(place, _)| *place);
-        // The items of each command are in one database, and have one target.
-        let groups = placed.chunk_by(|(one, _), (other, _)| one == other);
-        let groups: Vec<_> = groups.flat_map(|all| all.chunks(COMMAND_ITEMS)).collect();
-        let (mut exports, mut imports) = (BytesMut::new(), self.rest());
-        for group in &groups {
-            let (((database, _), _), keys) = (group[0], group.iter().map(|(_, item)| &item.key[..]));
-            encoded_batch::encode_words(&mut exports, &EXPORT, own_keys(database), keys.clone());
-            push(self.programs.entry(source).or_default(), &REMOVE_MOVED, database, keys);
-        }
-        // A local leader answers without suspending this task, so yield to other clients.
-        yield_now().await;
-        let replies = self.attempt.ask(vec![(source, exports)]).await?.remove(0);
-        yield_now().await;
-        for (at, group) in groups.iter().enumerate() {
-            let (((database, target), _), reply) = (group[0], replies.get(at));
-            let exported: Vec<&[u8]> = match string_of(reply) {
-                Some(item) => vec![item],
-                None => scan::elements(reply).into_iter().flatten().flatten().filter_map(string_of).collect(),
-            };
-            if exported.len() != group.len() {
-                return Err(AbortReason::Aborted);
-            }
-            let pairs = group.iter().zip(&exported).flat_map(|((_, item), exported)| [&item.key[..], exported]);
-            push(imports.entry(target).or_default(), &IMPORT, database, pairs);
-        }
-        drop(replies);
-        let targets = || imports.iter().filter(|(_, program)| !program.is_empty()).map(|(target, _)| target);
-        next.scan_epoch |= u64::from(targets().any(|target| *target < source));
-        let grows = targets().any(|target| !self.exempt.contains(target));
-        self.lock(imports, &next, grows.then_some(first.database)).await?;
-        let stats = &self.placement.router.stats;
-        self.commit(next).await?;
-        stats.migrated_keys.add(items.len() as u64);
-        stats.migrated_bytes.add(items.iter().map(|item| item.bytes as u64).sum());
-        Ok(())
-    }
-
-    async fn commit(mut self, mut next: KeyMap) -> Result<(), AbortReason> {
-        self.lock(self.rest(), &next, None).await?;
-        next.version = self.placement.router.now().tick.max(next.version + 1);
-        next.changed_at.extend(self.programs.keys().map(|partition| (*partition, next.version)));
-        let next = Arc::new(next);
-        // The feeds cannot change while the first partition holds this step's lock.
-        let feeds = self.placement.router.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
-        let programs = self.programs.into_iter().map(|(partition, mut program)| {
-            let words: [&[u8]; 2] = [&Ownership { partition, map: Arc::clone(&next) }.encode(), &feeds];
-            let is_new = partition.0 >= self.map.partition_count();
-            push(&mut program, &SET_MAP, DatabaseNo::FIRST, words.into_iter().take(1 + usize::from(is_new)));
-            (partition, program.freeze())
-        });
-        let programs = programs.collect();
-        self.attempt.commit(programs, &[], ClientId::NONE).await?;
-        self.placement.router.routes.observe_key_map(&next);
-        Ok(())
-    }
-}
 
 #[derive(Default)]
 pub(crate) struct Migrator {
@@ -317,11 +141,8 @@ impl Migrator {
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
         let mut change = Change::begin(placement, map, others).await?;
         change.lock_source(source, &map.advanced((source, locked))).await?;
-        // A node holds the items of a step twice until it commits, and has them in a log. That must fit into the
-        // reserve beside the writes of clients, or keys would be evicted for it.
-        let reserve = placement.router.memory.reserve_bytes();
-        let room = if self.was_out_of_memory { 0 } else { reserve.map_or(STEP_BYTES, |bytes| bytes / 4) };
-        let step_bytes = room.clamp(SMALL_STEP_BYTES, STEP_BYTES);
+        let step_bytes = self.step_bytes(placement);
+        let bytes_max = item_bytes_max(placement, state).min(SHARED_STEP_ITEM_BYTES_MAX);
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
             let listing = change.list(source, end).await?;
@@ -337,37 +158,46 @@ impl Migrator {
         let mut bytes = 0;
         let last = items.iter().find(|item| {
             bytes += item.bytes;
-            bytes >= step_bytes.min(item_bytes_max(placement))
+            bytes >= step_bytes.min(bytes_max)
         });
         let end = last.map_or(END, |item| map.position(&item.key) + 1).min(end).min(locked);
         items.truncate(items.partition_point(|item| map.position(&item.key) < end));
         let mut next = map.advanced((source, end));
-        let too_large = items.iter().filter(|item| item.bytes > item_bytes_max(placement) && map.pins.len() < PINS_MAX);
+        let too_large = items.iter().filter(|item| item.bytes > bytes_max && map.pins.len() < PINS_MAX);
         next.pins.extend(too_large.map(|item| (item.key.clone(), source)));
         items.retain(|item| !next.pins.contains_key(&item.key));
         // A large item ends a step early, which says little about the next.
         self.width = Some((end - from).max(self.width.unwrap_or(0) / 2));
-        change.exempt = self.exempt_targets(placement, state, source, &items).await;
+        self.fit_into_memory(&mut change, placement, state, source, &items).await;
         // The next step after an overdue one is small, so only a slow link needs more time.
         change.attempt.patience.doublings = self.failures;
         change.transfer(source, &items, next).await
     }
 
-    /// The targets at which the copy of `items` is working memory, so that no key is evicted for it. That is needed for
-    /// a step with an item that is large beside the reserve, and after a refusal.
-    async fn exempt_targets(
+    /// A node holds the items of a step twice until it commits, and has them in a log. That must fit into the reserve
+    /// beside the writes of clients, or keys would be evicted for it.
+    fn step_bytes(&self, placement: &KeyPlacement) -> usize {
+        let reserve = placement.router.memory.reserve_bytes();
+        let room = if self.was_out_of_memory { 0 } else { reserve.map_or(STEP_BYTES, |bytes| bytes / 4) };
+        room.clamp(SMALL_STEP_BYTES, STEP_BYTES)
+    }
+
+    /// Sets the size of pieces, and the targets at which the copy of `items` is working memory, so that no key is
+    /// evicted for it. That is needed for a step with an item that is large beside the reserve, and after a refusal.
+    async fn fit_into_memory(
         &self,
+        change: &mut Change<'_>,
         placement: &KeyPlacement,
         state: &MetadataState,
         source: PartitionId,
         items: &[ListedItem],
-    ) -> BTreeSet<PartitionId> {
+    ) {
         let (memory, bytes) = (&placement.router.memory, items.iter().map(|item| item.bytes).sum::<usize>());
         let is_needed = self.was_out_of_memory || memory.reserve_bytes().is_some_and(|reserve| bytes > reserve / 2);
-        // One copy is prepared, and another is in the log.
-        match is_needed && bytes <= (memory.working_share_bytes() / 2).max(2 * SMALL_STEP_BYTES) {
-            true => targets_with_memory(placement, state, source, bytes as u64).await,
-            false => BTreeSet::new(),
+        let pieces = Pieces { bytes: self.step_bytes(placement), share_bytes: memory.working_share_bytes() };
+        change.pieces = (state.level >= FeatureLevel::MIGRATION_IN_PIECES).then_some(pieces);
+        if is_needed && (change.pieces.is_some() || bytes <= whole_bytes_max(placement).max(2 * SMALL_STEP_BYTES)) {
+            change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
         }
     }
 
@@ -380,7 +210,7 @@ impl Migrator {
     ) -> Result<bool, AbortReason> {
         // What an operator has asked for would otherwise wait for ever.
         let is_awaited = state.keys.stay_merged || state.prepares_for_loss();
-        let bytes_max = if is_awaited { usize::MAX } else { item_bytes_max(placement) };
+        let bytes_max = if is_awaited { usize::MAX } else { item_bytes_max(placement, state) };
         let now_ns = placement.router.now().boot_ns;
         let due = map.pins.iter().nth(self.unpin_turn % map.pins.len()).filter(|_| now_ns >= self.unpin_due_ns);
         let Some((key, &source)) = due else { return Ok(false) };
@@ -395,7 +225,7 @@ impl Migrator {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
             return Ok(false);
         }
-        change.exempt = self.exempt_targets(placement, state, source, &items).await;
+        self.fit_into_memory(&mut change, placement, state, source, &items).await;
         // This step cannot be made smaller.
         change.attempt.patience = Patience { at_least: UNPIN_PATIENCE * self.failures, doublings: self.failures };
         change.transfer(source, &items, next).await.map(|()| true)
@@ -433,8 +263,17 @@ async fn targets_with_memory(
     (0..state.partitions.len() as u16).map(PartitionId).filter(|id| nodes(*id).all(is_fine)).collect()
 }
 
-fn item_bytes_max(placement: &KeyPlacement) -> usize {
-    ITEM_BYTES_MAX.min(request_bytes_max(placement.router.node.settings().live()) / 4)
+/// What working memory can hold of items that move whole: one copy is prepared, and another is in the log.
+fn whole_bytes_max(placement: &KeyPlacement) -> usize {
+    Some(placement.router.memory.working_share_bytes() / 2).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX)
+}
+
+fn item_bytes_max(placement: &KeyPlacement, state: &MetadataState) -> usize {
+    let request_bytes = request_bytes_max(placement.router.node.settings().live());
+    ITEM_BYTES_MAX.min(match state.level >= FeatureLevel::MIGRATION_IN_PIECES {
+        true => request_bytes / 2,
+        false => whole_bytes_max(placement).min(request_bytes / 4),
+    })
 }
 
 /// Tells the metadata group once all keys are where the plan says. After a failure, the next call does so again.

@@ -5,6 +5,7 @@
 //! ```
 
 pub(crate) mod affinity;
+mod change;
 pub(crate) mod choice;
 mod conversion;
 pub(crate) mod learning;

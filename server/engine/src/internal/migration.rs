@@ -14,7 +14,7 @@ use crate::exec::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use bytes::BytesMut;
 use larder_base::byte_reader::ByteReader;
-use larder_base::clock::{self, UnixMs};
+use larder_base::clock::{self, Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_base::layout::{Pattern, find_rule};
@@ -30,7 +30,7 @@ const SAMPLED_ITEMS: usize = 4096;
 /// The cost of visiting an item.
 const ITEM_COST: Cost = 100;
 
-const WRITE: CommandSpec = CommandSpec {
+pub(super) const WRITE: CommandSpec = CommandSpec {
     level: FeatureLevel::KEY_MAP,
     arity: Arity::Exactly(2),
     flags: Flags::WRITE,
@@ -39,7 +39,7 @@ const WRITE: CommandSpec = CommandSpec {
     event: Event::Silent,
     ..CommandSpec::BASE
 };
-const READ: CommandSpec = CommandSpec { flags: Flags::READONLY, ..WRITE };
+pub(super) const READ: CommandSpec = CommandSpec { flags: Flags::READONLY, ..WRITE };
 
 /// LOCKRANGE id last-change ownership. Fails if the partition's last change is not the expected one.
 pub static LOCK_RANGE: CommandSpec = CommandSpec {
@@ -186,11 +186,11 @@ impl Listing {
     }
 }
 
-fn number(word: &[u8]) -> Result<u64, CommandError> {
+pub(super) fn number(word: &[u8]) -> Result<u64, CommandError> {
     ByteReader::new(word).u64().ok_or(MALFORMED)
 }
 
-fn done(context: &mut Context<'_>, changes: u64, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+pub(super) fn done(context: &mut Context<'_>, changes: u64, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     context.changes = Some(changes);
     reply.ok();
     Ok(())
@@ -253,10 +253,20 @@ fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
 /// Marks the time at which an item was due, in place of its last access.
 const IS_DUE: u64 = 1 << 63;
 
-/// The argument for IMPORT. If the item or a field has expired at `now`, that time takes the place of the last access:
-/// the clock of its new partition may be earlier.
+/// The argument for IMPORT.
 fn encode_item(keyspace: &Keyspace, key: &[u8], now: Option<UnixMs>) -> Option<Vec<u8>> {
-    let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key))?;
+    append_uses(keyspace, key, now, keyspace.export(key)?)
+}
+
+/// Appends an item's last access and frequency. If the item or a field has expired at `now`, that time takes the place
+/// of the last access: the clock of its new partition may be earlier.
+pub(super) fn append_uses(
+    keyspace: &Keyspace,
+    key: &[u8],
+    now: Option<UnixMs>,
+    mut encoded: Vec<u8>,
+) -> Option<Vec<u8>> {
+    let item = keyspace.peek(key, 0)?;
     let due_at = now.filter(|now| keyspace.first_deadline_of(key).is_some_and(|deadline| deadline <= *now));
     encoded.extend_from_slice(&due_at.map_or(item.last_access, |now| IS_DUE | now).to_le_bytes());
     encoded.push(keyspace.frequency(key, item.last_access).unwrap_or(0));
@@ -319,21 +329,30 @@ fn prefetch(keyspace: &Keyspace, args: Args<'_>, step: usize) {
 fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     prefetch(&context.keyspace, args, 2);
     for at in (2..args.len()).step_by(2) {
-        let (key, (exported, &[last_access @ .., frequency])) =
-            (&args[at - 1], args[at].split_last_chunk::<9>().ok_or(MALFORMED)?);
-        let touch = context.touch.or(Some(clock::tick_of(context.now)));
-        context.keyspace.import(key, exported, touch).ok_or(MALFORMED)?;
-        context.keyspace.set_frequency(key, frequency);
-        match u64::from_le_bytes(last_access) {
-            tick if tick & IS_DUE == 0 => context.keyspace.set_last_access(key, tick),
-            due if due & !IS_DUE > context.now => {
-                clock_step::remove_due(&mut context.keyspace, key, due & !IS_DUE, &mut Default::default());
-            }
-            _ => {}
-        }
-        context.keyspace.invalidate_arrival(key, context.now);
+        let (key, (exported, uses)) = (&args[at - 1], args[at].split_last_chunk().ok_or(MALFORMED)?);
+        store_item(context, key, uses, |keyspace, touch| keyspace.import(key, exported, touch))?;
     }
     done(context, args.len() as u64 / 2, reply)
+}
+
+/// Has `store` put an item that has migrated at `key`, and gives it the result of [`append_uses`].
+pub(super) fn store_item(
+    context: &mut Context<'_>,
+    key: &[u8],
+    &[last_access @ .., frequency]: &[u8; 9],
+    store: impl FnOnce(&mut Keyspace, Option<Tick>) -> Option<()>,
+) -> Result<(), CommandError> {
+    store(&mut context.keyspace, context.touch.or(Some(clock::tick_of(context.now)))).ok_or(MALFORMED)?;
+    context.keyspace.set_frequency(key, frequency);
+    match u64::from_le_bytes(last_access) {
+        tick if tick & IS_DUE == 0 => context.keyspace.set_last_access(key, tick),
+        due if due & !IS_DUE > context.now => {
+            clock_step::remove_due(&mut context.keyspace, key, due & !IS_DUE, &mut Default::default());
+        }
+        _ => {}
+    }
+    context.keyspace.invalidate_arrival(key, context.now);
+    Ok(())
 }
 
 fn remove_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {

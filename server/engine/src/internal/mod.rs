@@ -12,6 +12,7 @@ pub mod expire;
 pub mod key_history;
 pub mod merge;
 pub mod migration;
+pub mod pieces;
 pub mod request_id;
 pub mod transaction;
 

@@ -25,6 +25,7 @@ use super::set::SetRef;
 use super::sorted_set::SortedSetRef;
 use super::{form, json, stream};
 use crate::ValueRef;
+use larder_base::byte_reader::ByteReader;
 use larder_base::varint;
 use std::ops::ControlFlow;
 
@@ -43,6 +44,26 @@ pub(crate) struct Position {
 impl Position {
     pub(super) fn at(step: Step) -> Self {
         Self { step, skip: 0 }
+    }
+
+    /// The position as bytes, for another replica.
+    pub(crate) fn encode(self) -> Vec<u8> {
+        let numbers = match self.step {
+            Step::Head => [0; 4],
+            Step::Element(place) => [1, place as u64, 0, 0],
+            Step::Stream(step) => step.to_numbers(),
+        };
+        numbers.into_iter().chain([self.skip as u64]).flat_map(u64::to_le_bytes).collect()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut it = ByteReader::new(bytes);
+        let step = match [it.u64()?, it.u64()?, it.u64()?, it.u64()?] {
+            [0, ..] => Step::Head,
+            [1, place, ..] => Step::Element(place as usize),
+            numbers => Step::Stream(stream::encoding::Step::from_numbers(numbers)?),
+        };
+        Some(Self { step, skip: it.u64()? as usize })
     }
 }
 

@@ -169,7 +169,7 @@ impl SnapshotLoader {
         match begun.value {
             Value::String(_) if !self.admits(Annotation(&begun.annotation)) => {}
             Value::String(value) => {
-                self.keyspace.of_mut(item.key).set_owned(item.key, value, Annotation(&begun.annotation), deadline)
+                self.keyspace.of_mut(item.key).set_owned(item.key, value, Annotation(&begun.annotation), deadline, None)
             }
             Value::Collection(decoder) => {
                 let stored = decoder.finish().ok_or(MalformedPart)?;
@@ -252,6 +252,27 @@ mod tests {
 
     fn facts(keyspace: &Keyspace, key: &[u8]) -> Option<(Tick, Option<UnixMs>)> {
         keyspace.peek(key, 0).map(|item| (item.last_access, item.deadline))
+    }
+
+    #[test]
+    fn the_pieces_of_an_item_are_its_export_and_make_it_again() {
+        let (source, mut target) = (filled(), Keyspace::new(SEED));
+        let keys = ["set", "hash", "sorted", "list", "stream", "string", "element:1"].map(str::as_bytes);
+        for (key, bytes) in keys.into_iter().flat_map(|key| [7, 1000].map(|bytes| (key, bytes))) {
+            let (mut pieces, mut cursor) = (Vec::new(), Some(Vec::new()));
+            while let Some(at) = cursor {
+                let (piece, next) = source.export_piece(key, &at, bytes).expect("it exists");
+                assert!(piece.len() <= bytes + 9);
+                pieces.push(bytes::Bytes::from(piece));
+                cursor = next;
+            }
+            assert!(Some(pieces.concat()) == source.export(key));
+            let count = pieces.len();
+            target.transactions.set_arrived(pieces);
+            assert_eq!(target.import_pieces(key, count, Some(9)), Some(()));
+            assert!(target.export(key) == source.export(key));
+        }
+        target.check_invariants();
     }
 
     #[test]

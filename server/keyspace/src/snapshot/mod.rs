@@ -13,6 +13,7 @@ use crate::store::Region;
 use crate::value_cursors::Readers;
 use crate::{Annotated, Deadline, Keyspace, compression, derived};
 use digest_scan::{Cursor, DigestScan};
+use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
 use reader::{Change, DatabaseSnapshotReader};
@@ -119,7 +120,14 @@ impl Region {
     }
 
     /// Stores a string that was assembled from fragments, without copying a long one again.
-    fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, annotation: Annotation<'_>, deadline: Deadline) {
+    pub(crate) fn set_owned(
+        &mut self,
+        key: &[u8],
+        mut value: Vec<u8>,
+        annotation: Annotation<'_>,
+        deadline: Deadline,
+        touch: Option<Tick>,
+    ) {
         let hash = self.hash(key);
         // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
         let Some(beginning) =
@@ -130,10 +138,10 @@ impl Region {
                 key,
                 Annotated { value: &value, annotation: Some(annotation) },
                 deadline,
-                None,
+                touch,
             );
         };
-        self.store_string(hash, key, Annotated { value: beginning, annotation: Some(annotation) }, deadline, None);
+        self.store_string(hash, key, Annotated { value: beginning, annotation: Some(annotation) }, deadline, touch);
         if let Some(Found { at, .. }) = self.items.find(hash, key) {
             value.shrink_to_fit();
             self.items.give_back(at, StoredCollection::Compact(value));

@@ -5,6 +5,7 @@
 
 pub(crate) mod change_times;
 pub(crate) mod participant;
+mod pieces;
 pub(crate) mod undo;
 
 use crate::collections::limits::Limits;
@@ -108,7 +109,16 @@ pub struct Lock {
     pub conditions: Conditions,
     /// The commands that it has prepared.
     pub program: Bytes,
+    /// The pieces of large items that a migration step has sent ahead of its program.
+    pub staged: Vec<Bytes>,
     keys: Vec<Arc<[u8]>>,
+}
+
+impl Lock {
+    /// The size of the program and of its pieces.
+    pub fn prepared_bytes(&self) -> usize {
+        self.program.len() + self.staged.iter().map(Bytes::len).sum::<usize>()
+    }
 }
 
 /// The record that a transaction has committed: its participants, each with the commands that it has not prepared.
@@ -147,6 +157,8 @@ pub struct Transactions {
     range: Option<(TransactionId, Ownership)>,
     /// The map under which saved keys are being restored. Until a repair, the partition has keys that it does not own.
     pub(super) restoring: Option<Arc<KeyMap>>,
+    /// The staged pieces of the transaction that is being applied.
+    arrived: Option<Box<std::vec::IntoIter<Bytes>>>,
     decisions: BTreeMap<TransactionId, Decision>,
     fences: BTreeMap<(NodeNo, u64), Fence>,
     bytes: usize,
@@ -265,7 +277,7 @@ impl Transactions {
     pub fn begin(&mut self, id: TransactionId, commit_partition: PartitionId, conditions: Conditions) -> Conditions {
         let lock = self.locks.entry(id).or_insert_with(|| {
             self.bytes += RECORD_BYTES;
-            Lock { commit_partition, conditions, program: Bytes::new(), keys: Vec::new() }
+            Lock { commit_partition, conditions, program: Bytes::new(), staged: Vec::new(), keys: Vec::new() }
         });
         lock.conditions
     }
@@ -295,6 +307,25 @@ impl Transactions {
         }
     }
 
+    /// Stores the piece with this number for the holder of the range lock, unless it is there already. Returns false if
+    /// the transaction does not hold that lock, or an earlier piece is missing.
+    pub fn stage(&mut self, id: TransactionId, number: usize, piece: &[u8]) -> bool {
+        let is_holder = self.range_holder() == Some(id);
+        let Some(lock) = self.locks.get_mut(&id).filter(|lock| is_holder && number <= lock.staged.len()) else {
+            return false;
+        };
+        if number == lock.staged.len() {
+            self.bytes += piece.len();
+            lock.staged.push(Bytes::copy_from_slice(piece));
+        }
+        true
+    }
+
+    /// Offers the pieces of a released lock to its program, in place of earlier ones.
+    pub fn set_arrived(&mut self, pieces: Vec<Bytes>) {
+        self.arrived = (!pieces.is_empty()).then(|| Box::new(pieces.into_iter()));
+    }
+
     /// Releases and returns the lock of a transaction, if it has one.
     pub fn unlock(&mut self, id: TransactionId) -> Option<Lock> {
         let lock = self.locks.remove(&id)?;
@@ -312,7 +343,7 @@ impl Transactions {
         if self.owners.capacity() > 1024 && self.owners.len() < self.owners.capacity() / 8 {
             self.owners.shrink_to_fit();
         }
-        self.bytes -= RECORD_BYTES + lock.program.len();
+        self.bytes -= RECORD_BYTES + lock.prepared_bytes();
         self.releases += 1;
         Some(lock)
     }
@@ -394,10 +425,13 @@ impl Transactions {
         }
         put_number(&mut out, self.ownership.iter().len() as u64);
         self.ownership.iter().for_each(|ownership| put_bytes(&mut out, &ownership.encode()));
-        put_number(&mut out, self.range.iter().len() as u64);
+        // The number counts the range lock and its pieces.
+        let staged = self.range_holder().and_then(|id| self.locks.get(&id)).map_or(&[][..], |lock| &lock.staged);
+        put_number(&mut out, (self.range.iter().len() + staged.len()) as u64);
         if let Some((id, next)) = &self.range {
             out.put_slice(&id.to_bytes());
             put_bytes(&mut out, &next.encode());
+            staged.iter().for_each(|piece| put_bytes(&mut out, piece));
         }
         self.restoring.iter().for_each(|map| put_bytes(&mut out, &map.encode()));
         out
@@ -428,8 +462,10 @@ impl Transactions {
         if reader.varint()? > 0 {
             all.ownership = Some(Ownership::decode(reader.bytes()?)?);
         }
-        if reader.varint()? > 0 {
-            all.range = Some((TransactionId::read(reader)?, Ownership::decode(reader.bytes()?)?));
+        if let Some(pieces) = reader.length()?.checked_sub(1) {
+            let id = TransactionId::read(reader)?;
+            all.range = Some((id, Ownership::decode(reader.bytes()?)?));
+            (0..pieces).try_for_each(|number| all.stage(id, number, reader.bytes()?).then_some(()))?;
         }
         if !reader.is_empty() {
             all.restoring = Some(Arc::new(KeyMap::decode(reader.bytes()?)?));

@@ -21,6 +21,27 @@ const ANNOTATED: u8 = 2;
 /// A flag beside these, from feature level 4 on.
 const BLESSED: u8 = 1 << 4;
 
+/// What precedes the value of an exported item.
+pub(super) struct Header<'a> {
+    pub is_collection: bool,
+    pub is_blessed: bool,
+    pub deadline: Deadline,
+    pub annotation: &'a [u8],
+}
+
+impl<'a> Header<'a> {
+    pub fn read(reader: &mut ByteReader<'a>) -> Option<Self> {
+        let (kind, deadline) = (reader.byte()?, reader.u64()?);
+        let (kind, is_blessed) = (kind & !BLESSED, kind & BLESSED != 0);
+        Some(Self {
+            is_collection: kind == COLLECTION,
+            is_blessed,
+            deadline: if deadline == 0 { Deadline::Clear } else { Deadline::At(deadline) },
+            annotation: if kind == ANNOTATED { Annotation::checked(reader.bytes()?)?.0 } else { &[] },
+        })
+    }
+}
+
 impl Keyspace {
     #[inline]
     pub fn transactions(&self) -> &Transactions {
@@ -150,14 +171,11 @@ impl Keyspace {
     /// Stores an exported item in place of what is at `key`. `None`, with nothing done, if the bytes are malformed.
     pub fn import(&mut self, key: &[u8], exported: &[u8], touch: Option<Tick>) -> Option<()> {
         let mut reader = ByteReader::new(exported);
-        let (kind, deadline) = (reader.byte()?, reader.u64()?);
-        let deadline = if deadline == 0 { Deadline::Clear } else { Deadline::At(deadline) };
-        let (kind, is_blessed) = (kind & !BLESSED, kind & BLESSED != 0);
-        if kind == COLLECTION {
+        let Header { is_collection, is_blessed, deadline, annotation } = Header::read(&mut reader)?;
+        if is_collection {
             let stored = decoding::decode(reader.rest(), self.seed())?;
             self.store_collection(key, DetachedCollection(stored), deadline, touch);
         } else {
-            let annotation = if kind == ANNOTATED { Annotation::checked(reader.bytes()?)?.0 } else { &[] };
             self.set_annotated(key, reader.rest(), annotation, deadline, touch);
         }
         self.set_blessed(key, is_blessed && !planted(Bug::MigrationDropsBlessing));

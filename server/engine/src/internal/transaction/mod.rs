@@ -264,7 +264,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         return Ok(());
     };
     key_history::begin_group(&mut context.keyspace, Some(id));
+    context.keyspace.transactions_mut().set_arrived(lock.staged);
     program::apply(context, lock.conditions, &lock.program);
+    context.keyspace.transactions_mut().set_arrived(Vec::new());
     program::apply(context, lock.conditions, &args[2]);
     program::invalidate_arrivals(context, [&lock.program, &args[2]]);
     key_history::begin_group(&mut context.keyspace, None);
@@ -311,7 +313,8 @@ fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cos
         of(&args[3]).saturating_add(args.len() as Cost * cost::COMMAND)
     } else if spec.id == APPLY.id {
         let lock = id_of(args).ok().and_then(|id| keyspace.transactions().lock_of(id));
-        lock.map_or(0, |lock| of(&lock.program).saturating_add(of(&args[2])))
+        let staged = |lock: &transactions::Lock| lock.prepared_bytes() - lock.program.len();
+        lock.map_or(0, |lock| of(&lock.program).saturating_add(of(&args[2])).saturating_add(staged(lock) as Cost))
     } else if spec.id == reads::FETCH.id {
         reads::fetched_bytes(args, keyspace) as Cost
     } else {

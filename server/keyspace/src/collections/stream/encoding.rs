@@ -47,6 +47,35 @@ pub(in crate::collections) enum Step {
 }
 
 impl Step {
+    /// Its kind, counted from 2 since those of other collections come first, and its fields.
+    pub(in crate::collections) fn to_numbers(self) -> [u64; 4] {
+        match self {
+            Self::Block(id) => [2, 0, id.ms, id.sequence],
+            Self::Counters => [3, 0, 0, 0],
+            Self::Group(group) => [4, group as u64, 0, 0],
+            Self::Consumer(group, consumer) => [5, group as u64, consumer as u64, 0],
+            Self::PendingCount(group) => [6, group as u64, 0, 0],
+            Self::Pending(group, id) => [7, group as u64, id.ms, id.sequence],
+            Self::Producers => [8, 0, 0, 0],
+            Self::Producer(producer) => [9, producer as u64, 0, 0],
+        }
+    }
+
+    pub(in crate::collections) fn from_numbers([kind, number, first, second]: [u64; 4]) -> Option<Self> {
+        let (number, id) = (number as usize, StreamId::new(first, second));
+        Some(match kind {
+            2 => Self::Block(id),
+            3 => Self::Counters,
+            4 => Self::Group(number),
+            5 => Self::Consumer(number, first as usize),
+            6 => Self::PendingCount(number),
+            7 => Self::Pending(number, id),
+            8 => Self::Producers,
+            9 => Self::Producer(number),
+            _ => return None,
+        })
+    }
+
     /// The first step of a stream, after the number of its blocks.
     pub(in crate::collections) fn first(StreamRef(stream): StreamRef<'_>) -> Self {
         if stream.blocks.is_empty() { Self::Counters } else { Self::Block(StreamId::MIN) }

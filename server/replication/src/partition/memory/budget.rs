@@ -14,7 +14,7 @@
 use super::account::{Account, Room, WorkingKind, WorkingMemory, reserve_of};
 use super::ceiling::{Ceiling, next_step};
 use super::demand::{Demand, Demands};
-use super::fragmentation::Fragmentation;
+use super::fragmentation::{Fragmentation, bytes_of_groups};
 use super::log_limits::LOG_BYTES_MIN;
 use super::peers::Peers;
 use super::quota::DatabaseQuotas;
@@ -245,7 +245,9 @@ impl MemoryBudget {
             () if self.lacks_victims.load(Ordering::Relaxed) || uncharged > account.share / 2 => before,
             () => account.share,
         };
-        let working = self.fragmentation.working_bytes(uncharged, account.share);
+        let replicas = self.partitions.iter().filter(|partition| !partition.is_absent()).count();
+        let working =
+            self.fragmentation.working_bytes(uncharged, account.share) + bytes_of_groups(replicas, account.share);
         let (resident, allowed, surplus) =
             (resident.saturating_sub(working), self.allowed_bytes(), self.surplus_bytes());
         // Pages that were freed for an arriving replica are about to be used again.
@@ -286,14 +288,18 @@ impl MemoryBudget {
             is_alone: true,
             evicts: self.may_be_freed(),
         };
+        let mut migrating = 0;
         for partition in self.partitions.iter() {
             let (usual, retained) = partition.footprint.log_parts();
             account.data += partition.footprint.data_bytes();
             account.fixed += usual;
-            account.optional +=
-                retained + partition.footprint.pre_image_bytes() + partition.footprint.migrating_bytes();
+            account.optional += retained + partition.footprint.pre_image_bytes();
+            migrating += partition.footprint.migrating_bytes();
             account.is_alone &= partition.is_alone();
         }
+        // Keys are evicted for the part of a migrating item that the share cannot hold.
+        account.optional += migrating.min(account.share);
+        account.data += migrating.saturating_sub(account.share);
         account
     }
 

@@ -219,6 +219,20 @@ fn a_lowered_limit_holds_once_the_surplus_has_left() {
 }
 
 #[test]
+fn the_buffers_of_further_raft_groups_displace_no_keys() {
+    for (replicas, is_evicted_for) in [(1, true), (12, false)] {
+        let new = |id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Leader));
+        let table = PartitionTable::new(Vec::from_iter((0..replicas).map(new)));
+        let budget = MemoryBudget::new(&table);
+        budget.set_evicts(true);
+        budget.set_limit_bytes(256 * MIB);
+        table[0].footprint.set(1, 248 * MIB);
+        (0..20).for_each(|_| _ = budget.record_resident_bytes(270 * MIB));
+        assert_eq!(budget.charged_bytes() > 249 * MIB, is_evicted_for, "{replicas} replicas");
+    }
+}
+
+#[test]
 fn fragmentation_is_evicted_for_as_a_surplus_one_step_at_a_time() {
     let Leader { partition, budget, .. } = Leader::new(256, 248);
     let measure = |times| (0..times).for_each(|_| assert!(budget.record_resident_bytes(300 * MIB)));

@@ -86,7 +86,7 @@ impl Footprint {
         let pre_image_bytes = if keyspace.has_open_snapshot() { keyspace.snapshot_reader_bytes() } else { 0 };
         self.pre_image_bytes.store(pre_image_bytes, Relaxed);
         let step = keyspace.transactions().range_holder().and_then(|id| keyspace.transactions().lock_of(id));
-        let migrating_bytes = step.map_or(0, |lock| lock.program.len());
+        let migrating_bytes = step.map_or(0, |lock| lock.prepared_bytes());
         self.migrating_bytes.store(migrating_bytes, Relaxed);
         self.set_data_bytes(keyspace.measure() - pre_image_bytes - migrating_bytes);
     }

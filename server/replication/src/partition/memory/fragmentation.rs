@@ -19,6 +19,16 @@ const SEARCH_MEASUREMENTS: usize = 100;
 /// What searches may leave behind beyond the share. The fixed part of a container's headroom has room for it.
 const SEARCH_RESIDUE_MAX: usize = 32 * 1024 * 1024;
 
+/// What each further Raft group of a node leaves in the allocator's partly used pages, and all of them at most.
+const GROUP_BYTES: usize = 1024 * 1024;
+const GROUPS_BYTES_MAX: usize = 12 * GROUP_BYTES;
+
+/// The resident memory that a node needs for its `replicas` beyond the first. It is working memory, so that a split
+/// displaces no keys.
+pub(super) fn bytes_of_groups(replicas: usize, share: usize) -> usize {
+    (replicas.saturating_sub(1) * GROUP_BYTES).min(GROUPS_BYTES_MAX).min(share / 2)
+}
+
 #[derive(Default)]
 pub(super) struct Fragmentation {
     bytes: AtomicUsize,
