@@ -12,10 +12,12 @@ use larder_engine::internal::merge::CONSOLIDATE;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_metadata::{LayoutPlan, MetadataState};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A step moves about this many items, or this much memory, under the partition's lock.
 const STEP_ITEMS: usize = 512;
 const STEP_BYTES: usize = 512 * 1024;
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 impl KeyPlacement {
     /// The version of the first partition's key map, and the map after the next step, if one is left.
@@ -35,9 +37,13 @@ impl KeyPlacement {
         let next = Ownership { partition: PartitionId(0), map: Arc::new(next) };
         let words = [&before.to_le_bytes()[..], &next.encode()];
         let step = self.router.keyless_step(next.partition, &CONSOLIDATE, &words, ClientId::NONE);
-        match self.router.deliver(&step, self.router.now()).await {
+        let begun = self.router.now();
+        match self.router.deliver(&step, begun).await {
             Delivery::Applied(replies) if replies.bytes.starts_with(b"+") => {
                 self.router.routes.observe_key_map(&next.map);
+                // All keys wait for a step, so clients get the partition for as long again.
+                let took = Duration::from_nanos(self.router.now().boot_ns.saturating_sub(begun.boot_ns));
+                (self.router.env.sleep)(took.min(PAUSE_MAX)).await;
                 Ok(true)
             }
             _ => Err(AbortReason::Aborted),

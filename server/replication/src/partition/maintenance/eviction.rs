@@ -297,7 +297,7 @@ impl Maintenance {
     /// items are skipped.
     fn evict_in_order(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
         // A proposed eviction frees memory only when it is applied.
-        let (mut proposed, mut pending) = (0, false);
+        let (mut proposed, mut pending, awaited) = (0, false, &self.awaited_ranks);
         loop {
             let now_ns = (self.env.boot_ns)();
             let (missing, urgent) = self.next_eviction(short, proposed, now_ns);
@@ -313,7 +313,7 @@ impl Maintenance {
                 && !urgent
                 && policy == self.policy()
             {
-                survey.elsewhere(peer.oldest_elsewhere(now_ns).map(Rank::Access));
+                survey.elsewhere(awaited.unless_overdue(peer.oldest_elsewhere(now_ns).map(Rank::Access), now_ns));
             }
             // The other leaders' items come first, since they limit how many of this node's are worth a look.
             let concerned = self.partitions.iter().enumerate().filter(|(index, _)| short.concerns(*index));
@@ -332,11 +332,15 @@ impl Maintenance {
                 if evicts_here(state.role) {
                     add_candidates(&mut survey, index, &mut state, lot, policy, part);
                 } else if !urgent {
-                    survey.elsewhere(first_rank(&mut state, lot, policy));
+                    survey.elsewhere(awaited.unless_overdue(first_rank(&mut state, lot, policy), now_ns));
                 }
             }
             let portion = self.portion_of(wanted, short).max(EVICTED_MIN_BYTES);
-            let Some(turns) = survey.turns(wanted, portion, ORDER_SLACK_MS) else { return EvictionProgress::Pending };
+            let first_elsewhere = survey.first_elsewhere();
+            let Some(turns) = survey.turns(wanted, portion, ORDER_SLACK_MS) else {
+                first_elsewhere.into_iter().for_each(|rank| awaited.note(rank, now_ns));
+                return EvictionProgress::Pending;
+            };
             if turns.is_empty() {
                 return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy, short) };
             }

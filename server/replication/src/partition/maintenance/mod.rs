@@ -66,6 +66,7 @@ pub struct Maintenance {
     protection: Mutex<Option<Arc<ProtectionRules>>>,
     pub queue_evictions: evicted_queues::QueueEvictions,
     evictable_counts: Mutex<Vec<eviction::EvictableCounts>>,
+    awaited_ranks: rank::AwaitedRanks,
     /// Whether items are removed as soon as they expire.
     prompt: AtomicBool,
     /// Seed for the choice of partitions to sample.
@@ -120,6 +121,7 @@ impl Maintenance {
             protection: Mutex::default(),
             queue_evictions: Default::default(),
             evictable_counts: Mutex::default(),
+            awaited_ranks: rank::AwaitedRanks::default(),
             prompt: AtomicBool::new(false),
             rng_seed: AtomicU64::new(0),
             compression: Mutex::default(),

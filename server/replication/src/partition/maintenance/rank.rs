@@ -86,6 +86,38 @@ impl InFlight {
     }
 }
 
+/// How long eviction waits for another leader to evict the same item. A rank that is not met for as long is forgotten.
+const AWAITED_NS: u64 = 500_000_000;
+
+/// The ranks in other leaders' partitions for which eviction has waited, each with the first and the last boot time.
+///
+/// A leader may know of a read that this node has missed, and wait for an item here in turn.
+#[derive(Debug, Default)]
+pub(super) struct AwaitedRanks(Mutex<Vec<(Rank, u64, u64)>>);
+
+impl AwaitedRanks {
+    /// Notes that nothing was evicted because of this rank.
+    pub fn note(&self, rank: Rank, now_ns: u64) {
+        let mut all = self.0.lock();
+        all.retain(|(.., last_ns)| now_ns < last_ns + AWAITED_NS);
+        match all.iter_mut().find(|(other, ..)| *other == rank) {
+            Some((.., last_ns)) => *last_ns = now_ns,
+            None => all.push((rank, now_ns, now_ns)),
+        }
+    }
+
+    /// The rank, unless eviction has waited long enough for it.
+    pub fn unless_overdue(&self, rank: Option<Rank>, now_ns: u64) -> Option<Rank> {
+        let is_overdue = |(other, first_ns, last_ns): &&mut (Rank, u64, u64)| {
+            Some(*other) == rank && *last_ns >= first_ns + AWAITED_NS && now_ns < last_ns + AWAITED_NS
+        };
+        let mut all = self.0.lock();
+        let Some((.., last_ns)) = all.iter_mut().find(is_overdue) else { return rank };
+        *last_ns = now_ns;
+        None
+    }
+}
+
 /// The eviction candidates of all partitions of a node.
 #[derive(Debug, Default)]
 pub(super) struct EvictionCandidates {
@@ -123,6 +155,10 @@ impl EvictionCandidates {
         self.elsewhere = [self.elsewhere, rank].into_iter().flatten().min();
     }
 
+    pub(crate) fn first_elsewhere(&self) -> Option<Rank> {
+        self.elsewhere
+    }
+
     /// The rank behind which no item can be chosen, as far as is known.
     pub(crate) fn end(&self, slack_ms: u64) -> Option<Rank> {
         [self.elsewhere.map(|rank| rank.after_ms(slack_ms)), self.rest].into_iter().flatten().min()
@@ -155,6 +191,20 @@ impl EvictionCandidates {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_item_that_its_leader_does_not_evict_holds_up_others_only_briefly() {
+        let (awaited, [stuck, other]) = (AwaitedRanks::default(), [1, 2].map(Rank::Access));
+        for now_ns in (0..=AWAITED_NS).step_by(AWAITED_NS as usize / 5) {
+            assert_eq!(awaited.unless_overdue(Some(stuck), now_ns), Some(stuck));
+            awaited.note(stuck, now_ns);
+        }
+        let ask = |rank, times: u64| awaited.unless_overdue(Some(rank), times * AWAITED_NS / 2);
+        assert_eq!(
+            [ask(stuck, 3), ask(other, 3), ask(stuck, 4), ask(stuck, 9)],
+            [None, Some(other), None, Some(stuck)]
+        );
+    }
 
     fn survey() -> EvictionCandidates {
         let mut survey = EvictionCandidates::default();
