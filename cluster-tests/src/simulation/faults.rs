@@ -326,9 +326,8 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
-        Fault::Panic | Fault::FollowersPanic | Fault::ReplayPanic | Fault::FatalPanic => {
-            panics::inject(cluster, fault).await;
-        }
+        Fault::Panic | Fault::FollowersPanic | Fault::ReplayPanic => panics::inject(cluster, fault).await,
+        Fault::FatalPanic => panics::inject(cluster, fault).await,
         Fault::MergePanic => panics::during_merge(cluster).await,
         Fault::Merge => operator::merge_and_split(cluster),
         Fault::FinishUpgrade => super::upgrade::finish(cluster).await,

@@ -4,11 +4,11 @@ use super::cluster::Cluster;
 use super::extras::{ask, ask_words};
 use super::faults::record_fault;
 use super::network::below;
+use super::node::Node;
 use super::runtime::{ENV, ms, sleep, spawn_on};
 use crate::process::Value;
 use larder_base::map_epoch::KeyOrder;
 use larder_metadata::MetadataCommand;
-use larder_replication::partition::Partition;
 use std::sync::Arc;
 
 /// Longer than a node waits for partitions to be co-located.
@@ -120,21 +120,40 @@ pub(super) async fn tolerate_loss(cluster: &Cluster) {
     }
 }
 
+fn has_item_above(node: &Node, bytes_max: usize) -> bool {
+    let mut largest = 0;
+    for partition in node.member.routes.partitions().iter() {
+        partition.lock().keyspace.survey(0, usize::MAX, 0, &mut |_, _, bytes| largest = largest.max(bytes));
+    }
+    largest > bytes_max
+}
+
 /// Raises the memory limits if a migration has stalled at an item that is too large to pass a full node, as the warning
 /// in `larder status` advises. Returns whether it did.
 pub(super) fn relieve_stalled_migration(cluster: &Cluster) -> bool {
-    let has_large_item = |partition: &Arc<Partition>| {
-        let mut largest = 0;
-        partition.lock().keyspace.survey(0, usize::MAX, 0, &mut |_, _, bytes| largest = largest.max(bytes));
-        largest > PASSING_BYTES_MAX
-    };
     let nodes = cluster.network.nodes();
     let is_due = nodes.iter().any(|node| node.dispatcher.placement.migration_lacks_memory())
-        && nodes.iter().any(|node| node.member.routes.partitions().iter().any(has_large_item));
+        && nodes.iter().any(|node| has_item_above(node, PASSING_BYTES_MAX));
     if is_due {
         double_memory_limits(cluster);
     }
     is_due
+}
+
+/// Raises the memory limits if an item stays pinned because it is too large for them.
+pub(super) fn relieve_pinned_item(cluster: &Cluster) {
+    let (nodes, moves_whole) = (cluster.network.nodes(), cluster.metadata.latest_state().uses_switch());
+    let share = nodes.iter().map(|node| node.member.budget.working_memory().share).min().unwrap_or(0);
+    let bytes_max = if moves_whole { share / 2 } else { 2 * share };
+    if share > 0 && has_only_pins(cluster) && nodes.iter().any(|node| has_item_above(node, bytes_max)) {
+        double_memory_limits(cluster);
+    }
+}
+
+/// Whether a migration has ended, except for pinned items.
+pub(super) fn has_only_pins(cluster: &Cluster) -> bool {
+    let maps = cluster.network.nodes().into_iter().map(|node| node.member.routes.sharded_map());
+    maps.max_by_key(|map| map.version).is_some_and(|map| map.migrations.is_empty() && !map.pins.is_empty())
 }
 
 pub(super) fn double_memory_limits(cluster: &Cluster) {

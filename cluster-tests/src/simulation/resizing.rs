@@ -7,12 +7,12 @@ use super::cluster::Cluster;
 use super::faults::{crash_one, record_fault};
 use super::full_cache::{LIMIT_BYTES, PERIOD_MS, Writer};
 use super::network::{below, chance};
+use super::operator::{has_only_pins, relieve_pinned_item};
 use super::power;
 use super::runtime::{MachineClock, current, ms, sleep};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::topology::NodeState;
 use larder_cluster::placement::layout::next_plan;
-use larder_keyspace::key_map::KeyMap;
 use larder_metadata::{LayoutPlan, MetadataCommand, PartitionRecord};
 use larder_replication::partition::Partition;
 use std::sync::Arc;
@@ -103,10 +103,10 @@ async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
         sleep(ms(50)).await;
         let state = cluster.metadata.latest_state();
         // A large item stays where it is until it can move in pieces.
-        if state.uses_switch()
-            && cluster.network.nodes().iter().any(|it| has_only_pins(&it.member.routes.sharded_map()))
-        {
+        if state.uses_switch() && has_only_pins(cluster) {
             let _ = cluster.metadata.propose(None, MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await;
+        } else {
+            relieve_pinned_item(cluster);
         }
         let is_placed = |it: &PartitionRecord| {
             it.planned.is_none()
@@ -126,10 +126,6 @@ async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
         }
     }
     Some(format!("the change does not end: {}", cluster.describe()))
-}
-
-fn has_only_pins(map: &KeyMap) -> bool {
-    map.migrations.is_empty() && !map.pins.is_empty()
 }
 
 /// The data of all partitions, each at its largest replica.

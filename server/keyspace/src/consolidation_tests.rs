@@ -3,7 +3,7 @@ use crate::collections::CollectionKind;
 use crate::collections::list::{End, ListMut};
 use crate::key_history::{self, Cut};
 use crate::tests::SEED;
-use crate::{KeyspaceShape, Scope};
+use crate::{KeyspaceShape, Scope, StoredItem};
 use larder_base::map_epoch::PartitionMapEpoch;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,9 +36,9 @@ fn filled() -> Keyspace {
 
 /// Takes a step of about ten items, if one is left.
 pub(crate) fn step(keyspace: &mut Keyspace) -> bool {
-    let Some(map) = keyspace.next_consolidation_step(10, usize::MAX) else { return false };
+    let Some(map) = next_step(keyspace, 10, usize::MAX) else { return false };
     let map = Arc::new(KeyMap { version: map.version + 1, ..map });
-    keyspace.consolidate(Ownership { partition: PartitionId(0), map }, Some(1));
+    advance(keyspace, Ownership { partition: PartitionId(0), map }, Some(1));
     true
 }
 

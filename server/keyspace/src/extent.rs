@@ -8,7 +8,7 @@
 //! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no
 //! effect.
 
-use crate::consolidation::NOT_BEGUN;
+use crate::consolidation::{NOT_BEGUN, cursor_of};
 use crate::key_map::Ownership;
 use crate::storage::sizes::RegionSizes;
 use crate::store::Region;
@@ -135,6 +135,18 @@ impl Keyspace {
     /// The partition map epoch that the partition applied last.
     pub fn map_epoch(&self) -> PartitionMapEpoch {
         self.map_epoch
+    }
+
+    /// Whether a consolidation has begun. Scans then take the regions for one.
+    #[inline]
+    pub fn is_consolidating(&self) -> bool {
+        self.consolidated != NOT_BEGUN
+    }
+
+    /// Must be called when the regions or the key map have been replaced.
+    pub(crate) fn locate_items_by(&mut self, ownership: Option<&Ownership>) {
+        let map = ownership.filter(|_| !self.others.is_empty());
+        self.consolidated = map.map_or(NOT_BEGUN, |own| cursor_of(&own.map));
     }
 
     /// Records that the cluster was founded with this partition alone.

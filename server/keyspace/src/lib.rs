@@ -228,7 +228,7 @@ pub mod clock_step;
 pub mod collections;
 pub mod compaction;
 pub mod compression;
-mod consolidation;
+pub mod consolidation;
 pub mod containment;
 mod databases;
 pub mod derived;

@@ -92,7 +92,7 @@ impl Keyspace {
     /// Queues one step for a key of this slot and hash.
     #[inline(always)]
     pub fn prefetch(&self, step: PrefetchStep, (slot, hash): (Slot, u64), queue: &mut PrefetchQueue) {
-        self.of_located((slot, hash)).items.prefetch(step, hash, queue);
+        self.of_located(slot, hash).items.prefetch(step, hash, queue);
     }
 
     /// Prefetches the items of keys with these slots and hashes.
@@ -110,7 +110,7 @@ impl Keyspace {
 
     /// Prefetches the given members, or fields, of a large collection. It follows [`PrefetchStep::Value`].
     pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.of_located((slot, hash)).items.prefetch_members(hash, members);
+        self.of_located(slot, hash).items.prefetch_members(hash, members);
     }
 
     /// [`Keyspace::get_hashed`] for a reader that shares the keyspace. The item's `last_access` lacks pending reads.

@@ -78,7 +78,7 @@ impl Keyspace {
 
     /// The region of the key with this slot and hash.
     #[inline]
-    pub(super) fn of_located(&self, (slot, hash): (Slot, u64)) -> &Region {
+    pub(super) fn of_located(&self, slot: Slot, hash: u64) -> &Region {
         if self.others.is_empty() { &self.own } else { self.region(self.place(slot, || hash)) }
     }
 

@@ -3,6 +3,7 @@
 //! A survey visits items in memory order, which is much cheaper than hash order. Items move when others are removed, so
 //! it may miss one or visit it twice while the keyspace changes.
 
+use crate::key_map::END;
 use crate::storage::arena::Ref;
 use crate::store::Region;
 use crate::{Keyspace, StoredItem};
@@ -69,6 +70,24 @@ impl Keyspace {
             true => self.scan_as_one(|region, visit| scan_blessed([region], from, count, now, visit), visit),
             false => scan_blessed(self.all(), from, count, now, visit),
         }
+    }
+
+    /// [`Keyspace::scan`] or its like during a consolidation: in the order of the hashes alone, which no step changes.
+    fn scan_as_one(
+        &self,
+        scan: impl Fn(&Region, &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64,
+        visit: &mut dyn FnMut(&[u8], StoredItem<'_>),
+    ) -> u64 {
+        let ends = self.all().map(|region| scan(region, &mut |_, _| {}));
+        let end = ends.filter(|end| *end != 0).min().unwrap_or(END);
+        for region in self.all() {
+            scan(region, &mut |key, item| {
+                if Self::position_of(self.hash(key)) < end {
+                    visit(key, item);
+                }
+            });
+        }
+        end % END
     }
 
     /// Visits the keys of all items that have not expired at `now`.

@@ -54,6 +54,7 @@ impl Cluster {
             self.remove_the_lost().await;
             sleep(ms(50)).await;
             has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
+            operator::relieve_pinned_item(self);
             let reason = self.unsettled_reason().or_else(|| self.unfinished_migration()).or_else(|| self.late_fault());
             let Some(reason) = reason else { return Ok(()) };
             if self.network.judge.is_broken() {

@@ -48,7 +48,7 @@ impl<'a> Reference<'a> {
 
     pub(super) fn judge(&self, own: Option<&Ownership>) -> Verdict {
         if own.map_or(0, Ownership::last_change) == self.last_change
-            || self.last_change == 0 && own.is_some_and(Ownership::owns_all)
+            || self.version > 0 && self.last_change == 0 && own.is_some_and(Ownership::owns_all)
         {
             return Verdict::Same;
         }
@@ -88,6 +88,15 @@ mod tests {
         maps.zip(1..)
             .map(|(map, version)| Arc::new(KeyMap { version, changed_at: changed_at(version), ..map }))
             .collect()
+    }
+
+    #[test]
+    fn a_merge_outdates_the_map_of_the_initial_partitions() {
+        let (first, sharded) = (PartitionId(0), KeyMap::initial(3, HashSeed::default()));
+        let merged = KeyMap { version: 9, changed_at: [(first, 9)].into(), ..KeyMap::initial(1, HashSeed::default()) };
+        let (own, encoded) =
+            (Ownership { partition: first, map: Arc::new(merged) }, Reference::encode(&sharded, first, false));
+        assert!(matches!(Reference::decode(&encoded).unwrap().judge(Some(&own)), Verdict::Outdated(_)));
     }
 
     #[test]

@@ -34,7 +34,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 pub(super) struct Pieces {
     /// The size of a piece. An item of more than twice that moves in pieces.
     pub bytes: usize,
-    /// The share of working memory, which an exempt target may stage without room for it; 0 without a limit.
+    /// The share of working memory, up to which an item needs no room at an exempt target; 0 without a limit.
     pub share_bytes: usize,
 }
 
@@ -122,6 +122,10 @@ impl<'a> Change<'a> {
                 let next = Ownership { partition, map: Arc::clone(&next) }.encode();
                 let words = [&id[..], &self.map.last_change_of(partition).to_le_bytes(), &next];
                 encoded_batch::encode_words(&mut bytes, &LOCK_RANGE, own_keys(DatabaseNo::FIRST), words);
+            } else if let Some(count) = self.staged.get(&partition) {
+                // A further, empty piece fails if the target has lost its lock or any piece.
+                let words = [&id[..], &count.to_le_bytes(), b""];
+                encoded_batch::encode_words(&mut bytes, &STAGE, own_keys(DatabaseNo::FIRST), words);
             }
             (partition, bytes)
         });
@@ -163,11 +167,14 @@ impl<'a> Change<'a> {
         &mut self,
         source: PartitionId,
         item: &ListedItem,
-        (next, pieces): (&KeyMap, Pieces),
+        next: &KeyMap,
+        pieces: Pieces,
         program: &mut BytesMut,
     ) -> Result<(), AbortReason> {
         let (id, target, options) = (self.attempt.id.to_bytes(), next.partition_of(&item.key), own_keys(item.database));
-        self.lock([(target, BytesMut::new())].into(), next, None).await?;
+        // A barrier in the first partition would otherwise abort the step after its last piece.
+        self.lock(self.rest(), next, None).await?;
+        let grows = !self.exempt.contains(&target) || item.bytes > pieces.share_bytes;
         let (mut cursor, mut count) = (Vec::new(), 0u64);
         loop {
             let (mut export, mut stage) = (BytesMut::new(), BytesMut::new());
@@ -176,7 +183,6 @@ impl<'a> Change<'a> {
             let replies = self.attempt.ask(vec![(source, export)]).await?.remove(0);
             let [piece, following, uses] = strings_of(replies.get(0))[..] else { return Err(AbortReason::Aborted) };
             let number = self.staged.entry(target).or_default();
-            let grows = !self.exempt.contains(&target) || (*number as usize + 1) * pieces.bytes > pieces.share_bytes;
             self.attempt.encode_prepare(&mut stage, item.database, grows, &[], &[]);
             encoded_batch::encode_words(&mut stage, &STAGE, options, [&id[..], &number.to_le_bytes(), piece]);
             (*number, count) = (*number + 1, count + 1);
@@ -204,7 +210,7 @@ impl<'a> Change<'a> {
         for item in items {
             let target = next.partition_of(&item.key);
             match self.pieces.filter(|pieces| item.bytes > 2 * pieces.bytes) {
-                Some(pieces) => self.stage(source, item, (&next, pieces), imports.entry(target).or_default()).await?,
+                Some(pieces) => self.stage(source, item, &next, pieces, imports.entry(target).or_default()).await?,
                 None => placed.push(((item.database, target), item)),
             }
         }

@@ -9,6 +9,7 @@ use crate::batch::Delivery;
 use crate::commit::AbortReason;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_engine::internal::merge::CONSOLIDATE;
+use larder_keyspace::consolidation;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_metadata::{LayoutPlan, MetadataState};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ impl KeyPlacement {
     async fn next_consolidation_step(&self) -> Option<(u64, KeyMap)> {
         let keyspace = &self.router.partition(PartitionId(0)).locked().await.keyspace;
         let version = keyspace.transactions().ownership().map_or(0, |own| own.map.version);
-        Some((version, keyspace.next_consolidation_step(STEP_ITEMS, STEP_BYTES)?))
+        Some((version, consolidation::next_step(keyspace, STEP_ITEMS, STEP_BYTES)?))
     }
 
     /// Takes the next step towards a plan of one partition, and returns whether there was one.

@@ -141,7 +141,7 @@ impl Migrator {
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
         let mut change = Change::begin(placement, map, others).await?;
         change.lock_source(source, &map.advanced((source, locked))).await?;
-        let step_bytes = self.step_bytes(placement);
+        let step_bytes = if self.was_out_of_memory { SMALL_STEP_BYTES } else { step_bytes(placement) };
         let bytes_max = item_bytes_max(placement, state).min(SHARED_STEP_ITEM_BYTES_MAX);
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
@@ -174,14 +174,6 @@ impl Migrator {
         change.transfer(source, &items, next).await
     }
 
-    /// A node holds the items of a step twice until it commits, and has them in a log. That must fit into the reserve
-    /// beside the writes of clients, or keys would be evicted for it.
-    fn step_bytes(&self, placement: &KeyPlacement) -> usize {
-        let reserve = placement.router.memory.reserve_bytes();
-        let room = if self.was_out_of_memory { 0 } else { reserve.map_or(STEP_BYTES, |bytes| bytes / 4) };
-        room.clamp(SMALL_STEP_BYTES, STEP_BYTES)
-    }
-
     /// Sets the size of pieces, and the targets at which the copy of `items` is working memory, so that no key is
     /// evicted for it. That is needed for a step with an item that is large beside the reserve, and after a refusal.
     async fn fit_into_memory(
@@ -194,7 +186,7 @@ impl Migrator {
     ) {
         let (memory, bytes) = (&placement.router.memory, items.iter().map(|item| item.bytes).sum::<usize>());
         let is_needed = self.was_out_of_memory || memory.reserve_bytes().is_some_and(|reserve| bytes > reserve / 2);
-        let pieces = Pieces { bytes: self.step_bytes(placement), share_bytes: memory.working_share_bytes() };
+        let pieces = Pieces { bytes: step_bytes(placement), share_bytes: memory.working_share_bytes() };
         change.pieces = (state.level >= FeatureLevel::MIGRATION_IN_PIECES).then_some(pieces);
         if is_needed && (change.pieces.is_some() || bytes <= whole_bytes_max(placement).max(2 * SMALL_STEP_BYTES)) {
             change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
@@ -214,6 +206,8 @@ impl Migrator {
         let now_ns = placement.router.now().boot_ns;
         let due = map.pins.iter().nth(self.unpin_turn % map.pins.len()).filter(|_| now_ns >= self.unpin_due_ns);
         let Some((key, &source)) = due else { return Ok(false) };
+        // One that cannot move must not keep the others waiting.
+        self.unpin_turn += 1;
         let mut next = map.clone();
         next.pins.remove(key);
         // All partitions take part in removing the last pin, so that they learn that no hash tag is divided any more.
@@ -222,7 +216,7 @@ impl Migrator {
         change.lock_source(source, &next).await?;
         let items = change.list(source, map.position(key)).await?.items;
         if items.iter().any(|item| item.bytes > bytes_max) {
-            (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
+            self.unpin_due_ns = now_ns + UNPIN_PERIOD_NS;
             return Ok(false);
         }
         self.fit_into_memory(&mut change, placement, state, source, &items).await;
@@ -263,6 +257,12 @@ async fn targets_with_memory(
     (0..state.partitions.len() as u16).map(PartitionId).filter(|id| nodes(*id).all(is_fine)).collect()
 }
 
+/// A node holds the items of a step twice until it commits, and has them in a log. That must fit into the reserve
+/// beside the writes of clients, or keys would be evicted for it.
+fn step_bytes(placement: &KeyPlacement) -> usize {
+    placement.router.memory.reserve_bytes().map_or(STEP_BYTES, |bytes| (bytes / 4).clamp(SMALL_STEP_BYTES, STEP_BYTES))
+}
+
 /// What working memory can hold of items that move whole: one copy is prepared, and another is in the log.
 fn whole_bytes_max(placement: &KeyPlacement) -> usize {
     Some(placement.router.memory.working_share_bytes() / 2).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX)
@@ -271,7 +271,8 @@ fn whole_bytes_max(placement: &KeyPlacement) -> usize {
 fn item_bytes_max(placement: &KeyPlacement, state: &MetadataState) -> usize {
     let request_bytes = request_bytes_max(placement.router.node.settings().live());
     ITEM_BYTES_MAX.min(match state.level >= FeatureLevel::MIGRATION_IN_PIECES {
-        true => request_bytes / 2,
+        // The pace of its pieces follows the share, and its lock must end within a second or so.
+        true => whole_bytes_max(placement).saturating_mul(4).min(request_bytes / 2),
         false => whole_bytes_max(placement).min(request_bytes / 4),
     })
 }

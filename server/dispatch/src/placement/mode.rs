@@ -192,6 +192,21 @@ impl KeyPlacement {
         Ok(())
     }
 
+    /// The result of a switch that must not begin.
+    fn obstacle(&self, merged: bool) -> Option<Progress> {
+        let reason = match (merged, self.state_without_switch()) {
+            (true, Some(_)) if self.router.routes.is_single_partition() => return Some(Progress::Done),
+            (true, Some(_)) => Refused::Migrating.to_string(),
+            (true, None) if !self.has_initial_layout() => "they are still migrating".to_owned(),
+            (false, Some(state)) if !state.may_leave_switch() => Refused::Migrating.to_string(),
+            (false, None) if self.router.node.settings().live().stores_notifications() => {
+                Refused::EventStream.to_string()
+            }
+            _ => return None,
+        };
+        Some(Progress::Failed(MergeError { refused: true, reason }))
+    }
+
     async fn try_merge_or_split(&self, merged: bool) -> Progress {
         // A command on all partitions must not see a partial change of mode.
         let _alone = self.router.mode_lock.write().await;
@@ -205,22 +220,8 @@ impl KeyPlacement {
             }
             return Progress::Done;
         }
-        if merged && !plan.under_way && self.state_without_switch().is_some() {
-            return match self.router.routes.is_single_partition() {
-                true => Progress::Done,
-                false => Progress::Failed(MergeError { refused: true, reason: Refused::Migrating.to_string() }),
-            };
-        }
-        let without_switch = self.state_without_switch();
-        if !merged && !plan.under_way && without_switch.as_ref().is_some_and(|state| !state.may_leave_switch()) {
-            return Progress::Failed(MergeError { refused: true, reason: Refused::Migrating.to_string() });
-        }
-        let stores_events = self.router.node.settings().live().stores_notifications();
-        if !merged && !plan.under_way && without_switch.is_none() && stores_events {
-            return Progress::Failed(MergeError { refused: true, reason: Refused::EventStream.to_string() });
-        }
-        if merged && !plan.under_way && !self.has_initial_layout() {
-            return Progress::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
+        if let Some(end) = self.obstacle(merged).filter(|_| !plan.under_way) {
+            return end;
         }
         let from = partitions[0].map_epoch();
         let map_epoch = plan.map_epoch.max(from).towards(merged);

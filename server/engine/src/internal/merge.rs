@@ -15,8 +15,8 @@ use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_base::clock::tick_of;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::PartitionMapEpoch;
-use larder_keyspace::Extent;
 use larder_keyspace::key_map::Ownership;
+use larder_keyspace::{Extent, consolidation};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// ARRANGE
@@ -53,7 +53,7 @@ fn consolidate(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffe
         return Err(CommandError::text(UNLOCKED));
     }
     let (next, touch) = (Ownership::decode(&args[2]).ok_or(MALFORMED)?, context.touch.or(Some(tick_of(context.now))));
-    context.changes = Some(context.keyspace.consolidate(next, touch) as u64);
+    context.changes = Some(consolidation::advance(&mut context.keyspace, next, touch) as u64);
     reply.ok();
     Ok(())
 }

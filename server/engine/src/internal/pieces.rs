@@ -9,6 +9,7 @@ use super::migration::{READ, WRITE, append_uses, done, number, store_item};
 use super::transaction::{MALFORMED, UNLOCKED, id_of};
 use crate::{CommandError, CommandSpec, Context, Handler};
 use larder_base::feature_level::FeatureLevel;
+use larder_keyspace::transactions::pieces;
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
 /// EXPORTPIECE id key cursor bytes. Replies with the piece, the next cursor, and the uses for IMPORTSTAGED. The first
@@ -49,7 +50,7 @@ fn export_piece(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuff
     // Without the lock, the item may have changed since the last piece.
     let (key, is_locked) = (&args[2], context.keyspace.transactions().range_holder() == Some(id_of(args)?));
     let bytes = number(&args[4])? as usize;
-    let piece = is_locked.then(|| context.keyspace.export_piece(key, &args[3], bytes)).flatten();
+    let piece = is_locked.then(|| pieces::export_piece(&context.keyspace, key, &args[3], bytes)).flatten();
     let uses = append_uses(&context.keyspace, key, Some(context.now), Vec::new());
     let ((piece, next), uses) = piece.zip(uses).ok_or(CommandError::text(UNLOCKED))?;
     reply.array_header(3);
@@ -66,6 +67,6 @@ fn stage(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 
 fn import_staged(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (key, count, uses) = (&args[1], number(&args[2])? as usize, args[3].try_into().map_err(|_| MALFORMED)?);
-    store_item(context, key, uses, |keyspace, touch| keyspace.import_pieces(key, count, touch))?;
+    store_item(context, key, uses, |keyspace, touch| pieces::import_pieces(keyspace, key, count, touch))?;
     done(context, 1, reply)
 }

@@ -204,6 +204,7 @@ mod tests {
     use crate::collections::stream::{StreamId, StreamMut};
     use crate::collections::{CollectionKind, Edit};
     use crate::snapshot::part;
+    use crate::transactions::pieces::{export_piece, import_pieces};
     use bytes::BytesMut;
     use larder_base::random::SplitMix;
 
@@ -261,7 +262,7 @@ mod tests {
         for (key, bytes) in keys.into_iter().flat_map(|key| [7, 1000].map(|bytes| (key, bytes))) {
             let (mut pieces, mut cursor) = (Vec::new(), Some(Vec::new()));
             while let Some(at) = cursor {
-                let (piece, next) = source.export_piece(key, &at, bytes).expect("it exists");
+                let (piece, next) = export_piece(&source, key, &at, bytes).expect("it exists");
                 assert!(piece.len() <= bytes + 9);
                 pieces.push(bytes::Bytes::from(piece));
                 cursor = next;
@@ -269,7 +270,7 @@ mod tests {
             assert!(Some(pieces.concat()) == source.export(key));
             let count = pieces.len();
             target.transactions.set_arrived(pieces);
-            assert_eq!(target.import_pieces(key, count, Some(9)), Some(()));
+            assert_eq!(import_pieces(&mut target, key, count, Some(9)), Some(()));
             assert!(target.export(key) == source.export(key));
         }
         target.check_invariants();

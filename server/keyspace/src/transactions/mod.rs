@@ -5,7 +5,7 @@
 
 pub(crate) mod change_times;
 pub(crate) mod participant;
-mod pieces;
+pub mod pieces;
 pub(crate) mod undo;
 
 use crate::collections::limits::Limits;

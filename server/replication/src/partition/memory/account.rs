@@ -16,7 +16,8 @@ pub(super) struct Account {
     pub share: usize,
     /// What eviction frees: items, their tables and their index entries.
     pub data: usize,
-    /// What a quiet node needs beside its data: logs up to their compaction thresholds, and dictionaries.
+    /// What a quiet node needs beside its data: logs up to their compaction thresholds, and dictionaries. Also the
+    /// part of a migrating item that exceeds the share.
     pub fixed: usize,
     /// Working memory that the node cannot shed: open connections with their state, and fragmentation.
     pub lasting: usize,

@@ -299,7 +299,7 @@ impl MemoryBudget {
         }
         // Keys are evicted for the part of a migrating item that the share cannot hold.
         account.optional += migrating.min(account.share);
-        account.data += migrating.saturating_sub(account.share);
+        account.fixed += migrating.saturating_sub(account.share);
         account
     }
 

@@ -93,8 +93,9 @@ impl Footprint {
 
     #[inline]
     fn set_data_bytes(&self, bytes: usize) {
-        if self.data_bound.load(Relaxed).wrapping_sub(bytes) > 2 * BOUND_STEP {
-            self.data_bound.store(bytes.next_multiple_of(BOUND_STEP), Relaxed);
+        let charged_max = bytes + self.migrating_bytes();
+        if self.data_bound.load(Relaxed).wrapping_sub(charged_max) > 2 * BOUND_STEP {
+            self.data_bound.store(charged_max.next_multiple_of(BOUND_STEP), Relaxed);
             self.update_bound();
         }
         self.data_bytes.store(bytes, Relaxed);
