@@ -36,6 +36,13 @@ impl Model {
         model
     }
 
+    /// Three nodes whose upgrade is not finished.
+    fn switching() -> Self {
+        let mut model = Self::new(3);
+        model.state.level = FeatureLevel::OLDEST_LIVE;
+        model
+    }
+
     fn reach(&mut self, plan: Option<LayoutPlan>) {
         if let Some(plan) = plan {
             self.state.apply(MetadataCommand::PlanLayout(LayoutPlan { is_reached: true, ..plan })).unwrap();
@@ -198,7 +205,7 @@ fn what_no_split_divides_is_named() {
 
 #[test]
 fn a_small_cluster_has_the_logs_that_its_load_needs() {
-    let mut model = Model::new(3);
+    let mut model = Model::switching();
     for (percent, traffic, actions, is_merged) in [
         (0, NONE, &[][..], false),
         (70, PLAIN, &[], false),
@@ -234,7 +241,7 @@ fn merged_keys_are_not_spread_where_that_would_be_slower() {
 
 #[test]
 fn a_small_cluster_does_not_fight_its_clients_and_settings() {
-    let mut model = Model::new(3);
+    let mut model = Model::switching();
     assert!(model.run(600, &[], Traffic { node_by_node: 1, ..PLAIN }).is_empty());
     for expected in [1, 0] {
         model.set_merged(true);
