@@ -40,7 +40,8 @@ impl Keyspace {
     /// number of the region. An item that exists from the first step to the last is visited at least once.
     pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64 {
         if self.is_consolidating() {
-            return self.scan_as_one(|region, visit| region.scan(from, count, now, visit), visit);
+            return self
+                .scan_as_one(from, count, visit, |region, from, count, visit| region.scan(from, count, now, visit));
         }
         let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
         let mut seen = 0;
@@ -67,7 +68,9 @@ impl Keyspace {
         visit: &mut dyn FnMut(&[u8], StoredItem<'_>),
     ) -> u64 {
         match self.is_consolidating() {
-            true => self.scan_as_one(|region, visit| scan_blessed([region], from, count, now, visit), visit),
+            true => self.scan_as_one(from, count, visit, |region, from, count, visit| {
+                scan_blessed([region], from, count, now, visit)
+            }),
             false => scan_blessed(self.all(), from, count, now, visit),
         }
     }
@@ -75,17 +78,24 @@ impl Keyspace {
     /// [`Keyspace::scan`] or its like during a consolidation: in the order of the hashes alone, which no step changes.
     fn scan_as_one(
         &self,
-        scan: impl Fn(&Region, &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64,
+        from: u64,
+        count: usize,
         visit: &mut dyn FnMut(&[u8], StoredItem<'_>),
+        scan: impl Fn(&Region, u64, usize, &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64,
     ) -> u64 {
-        let ends = self.all().map(|region| scan(region, &mut |_, _| {}));
-        let end = ends.filter(|end| *end != 0).min().unwrap_or(END);
-        for region in self.all() {
-            scan(region, &mut |key, item| {
-                if Self::position_of(self.hash(key)) < end {
-                    visit(key, item);
-                }
-            });
+        // The largest region decides how far the step goes.
+        let largest = self.all().max_by_key(|region| region.len()).unwrap_or(&self.own);
+        let end = Some(scan(largest, from, count, visit)).filter(|end| *end != 0).unwrap_or(END);
+        for region in self.all().filter(|region| !std::ptr::eq(*region, largest)) {
+            let mut position = Some(from);
+            while let Some(at) = position {
+                let next = scan(region, at, count / 8, &mut |key, item| {
+                    if Self::position_of(self.hash(key)) < end {
+                        visit(key, item);
+                    }
+                });
+                position = (1..end).contains(&next).then_some(next);
+            }
         }
         end % END
     }

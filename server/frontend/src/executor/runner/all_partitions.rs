@@ -104,6 +104,8 @@ impl Runner {
     /// Whether no key may migrate during a command. A port of a settled cluster depends on no other partitions.
     fn needs_still_keys(&self, entry: &CommandEntry) -> bool {
         match entry.spec.handler {
+            // A consolidation changes the map, but no key leaves the first partition.
+            _ if self.cached.map.is_single && self.dispatcher.routes.is_switched() => false,
             Handler::ReadAll(..) if port_of(entry, self.session.port) == PortKind::Client => true,
             _ => !entry.is_scan() && self.follows_shown_slots(entry) && self.dispatcher.router.may_be_migrating(),
         }
