@@ -154,6 +154,10 @@ impl Invariant for Memory {
                 let (shown, log) = (partition.memory_bytes(), partition.log_bytes());
                 let mut state = partition.lock();
                 state.keyspace.check_invariants();
+                // The planner may begin a migration at rest. The items of its step are working memory.
+                let locks = state.keyspace.transactions();
+                let step = locks.range_holder().and_then(|id| locks.lock_of(id));
+                let shown = shown + step.map_or(0, |lock| lock.prepared_bytes());
                 if shown != state.keyspace.memory_bytes() {
                     return Err(format!(
                         "node {}, partition {}: {shown} bytes are shown, {} held",
