@@ -138,18 +138,22 @@ fn data_bytes(cluster: &Cluster) -> usize {
     (0..cluster.metadata.latest_state().partitions.len()).map(largest).sum()
 }
 
-/// The items that a committed step has removed from the first partition, and that their target has yet to apply.
+/// The items that no longer count as data of their source, and that their target has yet to apply.
 fn bytes_in_transit(cluster: &Cluster) -> usize {
     let nodes = cluster.network.nodes();
     let replicas = || nodes.iter().flat_map(|node| node.member.routes.partitions().to_vec());
     let step_of = |replica: &Partition| {
         let state = replica.enter()?;
-        let id = state.keyspace.transactions().range_holder()?;
-        Some((id, state.keyspace.transactions().lock_of(id)?.prepared_bytes()))
+        let locks = state.keyspace.transactions();
+        let prepared = locks.lock_of(locks.range_holder()?)?.prepared_bytes();
+        Some((locks.range_holder()?, prepared, locks.migrating_bytes() - prepared))
     };
     let undecided: Vec<_> = replicas().filter(|it| it.is_first()).filter_map(|it| Some(step_of(&it)?.0)).collect();
     let steps = replicas().filter_map(|it| step_of(&it));
-    steps.filter(|(id, _)| !undecided.contains(id)).map(|(_, bytes)| bytes).max().unwrap_or(0)
+    steps
+        .map(|(id, prepared, departing)| if undecided.contains(&id) { departing } else { prepared.max(departing) })
+        .max()
+        .unwrap_or(0)
 }
 
 /// Resolves when the cache has lost too much data, or a node holds too much memory.

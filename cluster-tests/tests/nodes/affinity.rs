@@ -213,8 +213,7 @@ fn large_values_move_in_pieces_through_a_full_cache() {
     });
     assert_eq!(reads.map(|read| client.call(read)), before);
     let left = client.call("DBSIZE").integer();
-    // A node holds the list twice from the target's APPLY until that of the source.
-    assert!(left > keys - 12_000, "{left} of {keys} keys are left");
+    assert!(left > keys / 10 * 9, "{left} of {keys} keys are left");
 }
 
 #[test]

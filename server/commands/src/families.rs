@@ -100,6 +100,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &pieces::EXPORT_PIECE,
     &pieces::STAGE,
     &pieces::IMPORT_STAGED,
+    &pieces::DEPART,
 ];
 
 #[cfg(test)]

@@ -155,9 +155,7 @@ impl Invariant for Memory {
                 let mut state = partition.lock();
                 state.keyspace.check_invariants();
                 // The planner may begin a migration at rest. The items of its step are working memory.
-                let locks = state.keyspace.transactions();
-                let step = locks.range_holder().and_then(|id| locks.lock_of(id));
-                let shown = shown + step.map_or(0, |lock| lock.prepared_bytes());
+                let shown = shown + state.keyspace.transactions().migrating_bytes().min(state.keyspace.memory_bytes());
                 if shown != state.keyspace.memory_bytes() {
                     return Err(format!(
                         "node {}, partition {}: {shown} bytes are shown, {} held",

@@ -11,7 +11,7 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::internal::migration::{
     EXPORT, IMPORT, LIST_RANGE, LOCK_RANGE, ListedItem, Listing, REMOVE_MOVED, SET_MAP,
 };
-use larder_engine::internal::pieces::{EXPORT_PIECE, IMPORT_STAGED, STAGE};
+use larder_engine::internal::pieces::{DEPART, EXPORT_PIECE, IMPORT_STAGED, STAGE};
 use larder_engine::internal::transaction::Intent;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
@@ -198,6 +198,13 @@ impl<'a> Change<'a> {
         }
     }
 
+    /// Has the source count its items as working memory, since a node may apply the step in their target first.
+    async fn depart(&mut self, source: PartitionId, bytes: u64) -> Result<(), AbortReason> {
+        let (mut request, words) = (BytesMut::new(), [&self.attempt.id.to_bytes()[..], &bytes.to_le_bytes()]);
+        encoded_batch::encode_words(&mut request, &DEPART, own_keys(DatabaseNo::FIRST), words);
+        self.attempt.ask(vec![(source, request)]).await.map(drop)
+    }
+
     /// Moves items to their owners under `next`, and commits that map.
     pub async fn transfer(
         mut self,
@@ -238,6 +245,10 @@ impl<'a> Change<'a> {
             push(imports.entry(target).or_default(), &IMPORT, database, pairs);
         }
         drop(replies);
+        let bytes = items.iter().map(|item| item.bytes as u64).sum();
+        if !self.staged.is_empty() {
+            self.depart(source, bytes).await?;
+        }
         let targets = || imports.iter().filter(|(_, program)| !program.is_empty()).map(|(target, _)| target);
         next.scan_epoch |= u64::from(targets().any(|target| *target < source));
         let grows = targets().any(|target| !self.exempt.contains(target));
@@ -245,7 +256,7 @@ impl<'a> Change<'a> {
         let stats = &self.placement.router.stats;
         self.commit(next).await?;
         stats.migrated_keys.add(items.len() as u64);
-        stats.migrated_bytes.add(items.iter().map(|item| item.bytes as u64).sum());
+        stats.migrated_bytes.add(bytes);
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! The commands with which a large item [migrates](super::migration) in pieces, while its key is locked.
 //!
 //! ```text
-//! source:   EXPORTPIECE          EXPORTPIECE          ...
-//! target:                STAGE                STAGE   ...   PREPARE: IMPORTSTAGED
+//! source:   EXPORTPIECE          EXPORTPIECE          ...   DEPART
+//! target:                STAGE                STAGE   ...            PREPARE: IMPORTSTAGED
 //! ```
 
 use super::migration::{READ, WRITE, append_uses, done, number, store_item};
@@ -46,6 +46,17 @@ pub static IMPORT_STAGED: CommandSpec = CommandSpec {
     ..WRITE
 };
 
+/// DEPART id bytes
+pub static DEPART: CommandSpec = CommandSpec {
+    name: "depart",
+    id: 0xFF3E,
+    level: FeatureLevel::MIGRATION_IN_PIECES,
+    arity: Arity::Exactly(3),
+    summary: "Count the items that are about to leave as working memory.",
+    handler: Handler::Write(depart),
+    ..WRITE
+};
+
 fn export_piece(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     // Without the lock, the item may have changed since the last piece.
     let (key, is_locked) = (&args[2], context.keyspace.transactions().range_holder() == Some(id_of(args)?));
@@ -60,6 +71,13 @@ fn export_piece(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuff
 
 fn stage(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     if !context.keyspace.transactions_mut().stage(id_of(args)?, number(&args[2])? as usize, &args[3]) {
+        return Err(CommandError::text(UNLOCKED));
+    }
+    done(context, 0, reply)
+}
+
+fn depart(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    if !context.keyspace.transactions_mut().depart(id_of(args)?, number(&args[2])? as usize) {
         return Err(CommandError::text(UNLOCKED));
     }
     done(context, 0, reply)

@@ -6,6 +6,7 @@
 pub(crate) mod change_times;
 pub(crate) mod participant;
 pub mod pieces;
+mod range_lock;
 pub(crate) mod undo;
 
 use crate::collections::limits::Limits;
@@ -18,6 +19,7 @@ use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::varint::{put_bytes, put_number};
 use larder_protocol::{Slot, slot_of};
+use range_lock::RangeLock;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -153,8 +155,7 @@ pub struct Transactions {
     whole: Option<(TransactionId, LockMode)>,
     /// `None` until the first migration: the partition then serves all keys that it is sent.
     pub(super) ownership: Option<Ownership>,
-    /// The range lock of a migration step. It covers the keys that would enter or leave with this ownership.
-    range: Option<(TransactionId, Ownership)>,
+    range: Option<RangeLock>,
     /// The map under which saved keys are being restored. Until a repair, the partition has keys that it does not own.
     pub(super) restoring: Option<Arc<KeyMap>>,
     /// The staged pieces of the transaction that is being applied.
@@ -187,33 +188,8 @@ impl Transactions {
     pub fn is_locked(&self, key: &[u8], own: Option<TransactionId>) -> bool {
         self.holder(LockMode::Exclusive)
             .or_else(|| self.owners.get(key).copied())
-            .or_else(|| self.range.as_ref().map(|(id, _)| *id).filter(|_| self.is_in_locked_range(key)))
+            .or_else(|| self.range_holder().filter(|_| self.is_in_locked_range(key)))
             .is_some_and(|owner| Some(owner) != own)
-    }
-
-    /// Whether a range lock covers `key`. A transaction that has locked the key earlier keeps it.
-    pub fn is_in_locked_range(&self, key: &[u8]) -> bool {
-        matches!((&self.ownership, &self.range), (Some(now), Some((_, next))) if now.owns(key) != next.owns(key))
-    }
-
-    pub fn range_holder(&self) -> Option<TransactionId> {
-        self.range.as_ref().map(|(id, _)| *id)
-    }
-
-    /// Adds a range to an open lock. Returns false if a range is locked already, or keys are being restored.
-    pub fn lock_range(&mut self, id: TransactionId, next: Ownership) -> bool {
-        let is_free = self.range.is_none() && self.restoring.is_none() && self.locks.contains_key(&id);
-        if is_free {
-            self.range = Some((id, next));
-        }
-        is_free
-    }
-
-    /// Releases a range lock that has no prepared items, and returns whether there was one. After a loss they may have
-    /// been prepared later, and the step's decision would make the partition the owner of keys that it does not have.
-    pub fn unlock_unprepared_range(&mut self) -> bool {
-        let holder = self.range_holder().filter(|id| self.locks.get(id).is_some_and(|lock| lock.program.is_empty()));
-        holder.and_then(|id| self.unlock(id)).is_some()
     }
 
     /// The map that a repair has to reach or pass, since keys were restored under it.
@@ -307,30 +283,11 @@ impl Transactions {
         }
     }
 
-    /// Stores the piece with this number for the holder of the range lock, unless it is there already. Returns false if
-    /// the transaction does not hold that lock, or an earlier piece is missing.
-    pub fn stage(&mut self, id: TransactionId, number: usize, piece: &[u8]) -> bool {
-        let is_holder = self.range_holder() == Some(id);
-        let Some(lock) = self.locks.get_mut(&id).filter(|lock| is_holder && number <= lock.staged.len()) else {
-            return false;
-        };
-        if number == lock.staged.len() {
-            self.bytes += piece.len();
-            lock.staged.push(Bytes::copy_from_slice(piece));
-        }
-        true
-    }
-
-    /// Offers the pieces of a released lock to its program, in place of earlier ones.
-    pub fn set_arrived(&mut self, pieces: Vec<Bytes>) {
-        self.arrived = (!pieces.is_empty()).then(|| Box::new(pieces.into_iter()));
-    }
-
     /// Releases and returns the lock of a transaction, if it has one.
     pub fn unlock(&mut self, id: TransactionId) -> Option<Lock> {
         let lock = self.locks.remove(&id)?;
         self.whole.take_if(|(owner, _)| *owner == id);
-        self.range.take_if(|(owner, _)| *owner == id);
+        self.range.take_if(|range| range.holder == id);
         for key in &lock.keys {
             self.owners.remove(key);
             self.bytes -= KEY_BYTES + key.len();
@@ -428,8 +385,8 @@ impl Transactions {
         // The number counts the range lock and its pieces.
         let staged = self.range_holder().and_then(|id| self.locks.get(&id)).map_or(&[][..], |lock| &lock.staged);
         put_number(&mut out, (self.range.iter().len() + staged.len()) as u64);
-        if let Some((id, next)) = &self.range {
-            out.put_slice(&id.to_bytes());
+        if let Some(RangeLock { holder, next, .. }) = &self.range {
+            out.put_slice(&holder.to_bytes());
             put_bytes(&mut out, &next.encode());
             staged.iter().for_each(|piece| put_bytes(&mut out, piece));
         }
@@ -464,7 +421,7 @@ impl Transactions {
         }
         if let Some(pieces) = reader.length()?.checked_sub(1) {
             let id = TransactionId::read(reader)?;
-            all.range = Some((id, Ownership::decode(reader.bytes()?)?));
+            all.range = Some(RangeLock { holder: id, next: Ownership::decode(reader.bytes()?)?, departing_bytes: 0 });
             (0..pieces).try_for_each(|number| all.stage(id, number, reader.bytes()?).then_some(()))?;
         }
         if !reader.is_empty() {
@@ -499,39 +456,10 @@ mod tests {
     use super::*;
     use crate::{HashSeed, Keyspace, SnapshotLoader};
 
-    const CONDITIONS: Conditions = Conditions { now: 7, limits: Limits::DEFAULT };
+    pub(super) const CONDITIONS: Conditions = Conditions { now: 7, limits: Limits::DEFAULT };
 
-    fn id(number: u64) -> TransactionId {
+    pub(super) fn id(number: u64) -> TransactionId {
         TransactionId { node: NodeNo(1), incarnation: 5, number }
-    }
-
-    #[test]
-    fn only_a_range_lock_without_items_is_released_after_a_loss() {
-        for program in [&b""[..], b"imports"] {
-            let mut all = Transactions::default();
-            let map = Arc::new(KeyMap::initial(2, HashSeed::default()));
-            [1, 2].into_iter().for_each(|number| _ = all.begin(id(number), PartitionId(0), CONDITIONS));
-            assert!(!all.unlock_unprepared_range());
-            assert!(all.lock_range(id(1), Ownership { partition: PartitionId(1), map }));
-            all.set_program(id(1), program);
-            assert_eq!(all.unlock_unprepared_range(), program.is_empty());
-            assert_eq!(all.range_holder().is_none(), program.is_empty());
-            assert!(all.lock_of(id(2)).is_some());
-        }
-    }
-
-    #[test]
-    fn a_partition_with_restored_keys_takes_no_step_of_a_migration_before_its_repair() {
-        let (mut keyspace, map) =
-            (Keyspace::new(HashSeed::default()), Arc::new(KeyMap::initial(2, HashSeed::default())));
-        let later = Ownership { partition: PartitionId(1), map: Arc::clone(&map) };
-        let all = keyspace.transactions_mut();
-        all.begin_restore(Arc::clone(&map));
-        assert_eq!(Transactions::decode(&all.encode()).unwrap().restoring(), Some(&map));
-        all.begin(id(1), PartitionId(0), CONDITIONS);
-        assert!(!all.lock_range(id(1), later.clone()));
-        keyspace.set_ownership(later.clone());
-        assert!(keyspace.transactions_mut().lock_range(id(1), later));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::internal::digest::CHECK_DIGEST;
 use crate::internal::expire::{RELEASE_TTLS, REMOVE_EXPIRED, STEP_BACK};
 use crate::internal::merge::{CONSOLIDATE, MERGE_OR_SPLIT};
 use crate::internal::migration::REPAIR_MAP;
-use crate::internal::pieces::STAGE;
+use crate::internal::pieces::{DEPART, STAGE};
 use crate::internal::request_id::REQUEST_ID;
 use crate::internal::{LIST_CHANGES_ID, MARK_CHANGES_ID, SEARCH_STEP_ID};
 use crate::spec::key_positions::{can_find_keys, key_positions};
@@ -65,7 +65,7 @@ pub fn each_changed(spec: &CommandSpec, args: Args<'_>, mut visit: impl FnMut(Cl
             key_positions(spec.keys, args).filter_map(|at| args.get(at)).for_each(|key| visit(Claim::Key(key)));
         }
         id if [REQUEST_ID.id, APPLY.id, ABORT.id, RESOLVE.id, FORGET.id, CHECK_DIGEST.id].contains(&id) => {}
-        id if id == MARK_CHANGES_ID || id == STAGE.id => {}
+        id if [MARK_CHANGES_ID, STAGE.id, DEPART.id].contains(&id) => {}
         id if is_prepare(spec) || id == COMMIT.id || id == SETTLE.id => {
             any(spec, args, &mut |claim| {
                 visit(claim);

@@ -24,7 +24,7 @@ pub(crate) struct Footprint {
     /// That and `log_bytes_max`, as counted in [`PartitionTable::bytes_bound`](crate::partition::PartitionTable).
     bound: Mutex<Option<Charge>>,
     pre_image_bytes: AtomicUsize,
-    /// The items that a step of a migration has prepared to import. Their source still counts them as data.
+    /// The items that a step of a migration has prepared to import, or is about to remove.
     migrating_bytes: AtomicUsize,
     /// The last entry that the data contains.
     index: AtomicU64,
@@ -85,10 +85,11 @@ impl Footprint {
         let keyspace = &mut state.keyspace;
         let pre_image_bytes = if keyspace.has_open_snapshot() { keyspace.snapshot_reader_bytes() } else { 0 };
         self.pre_image_bytes.store(pre_image_bytes, Relaxed);
-        let step = keyspace.transactions().range_holder().and_then(|id| keyspace.transactions().lock_of(id));
-        let migrating_bytes = step.map_or(0, |lock| lock.prepared_bytes());
+        let bytes = keyspace.measure() - pre_image_bytes;
+        // Departing items were measured at another replica, which may not have compressed them.
+        let migrating_bytes = keyspace.transactions().migrating_bytes().min(bytes);
         self.migrating_bytes.store(migrating_bytes, Relaxed);
-        self.set_data_bytes(keyspace.measure() - pre_image_bytes - migrating_bytes);
+        self.set_data_bytes(bytes - migrating_bytes);
     }
 
     #[inline]
