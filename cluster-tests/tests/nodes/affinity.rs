@@ -192,13 +192,14 @@ fn large_values_move_in_pieces_through_a_full_cache() {
         Cluster::start(3, &[&SHARDED[..], &[NO_COMPRESSION, "--maxmemory=64mb", "--appendonly=yes"]].concat());
     let client = &mut connect(&cluster, 0);
     let text = "x".repeat(1000);
-    for number in 0..12_000 {
+    // The list is pinned first, and exceeds the share of working memory by about 2 % of the keys.
+    for number in 0..9000 {
         client.queue(&[b"RPUSH", b"q:list", format!("{number}{text}").as_bytes()]);
         client.queue(&[b"XADD", b"q:stream", b"*", b"field", &text.as_bytes()[..200]]);
     }
     (0..60_000).for_each(|number| client.queue(&[b"SET", format!("key:{number}").as_bytes(), text.as_bytes()]));
     client.flush().unwrap();
-    (0..84_000).for_each(|_| assert!(!matches!(client.read().unwrap(), Value::Error(_))));
+    (0..78_000).for_each(|_| assert!(!matches!(client.read().unwrap(), Value::Error(_))));
     ["XGROUP CREATE q:stream g 0", "XREADGROUP GROUP g c STREAMS q:stream >", "EXPIRE q:list 3600"]
         .iter()
         .for_each(|command| _ = client.call(command));

@@ -246,8 +246,9 @@ impl<'a> Change<'a> {
         }
         drop(replies);
         let bytes = items.iter().map(|item| item.bytes as u64).sum();
-        if !self.staged.is_empty() {
-            self.depart(source, bytes).await?;
+        if let Some(pieces) = self.pieces.filter(|_| !self.staged.is_empty()) {
+            // Eviction has made room for the rest.
+            self.depart(source, pieces.share_bytes.min(bytes as usize) as u64).await?;
         }
         let targets = || imports.iter().filter(|(_, program)| !program.is_empty()).map(|(target, _)| target);
         next.scan_epoch |= u64::from(targets().any(|target| *target < source));

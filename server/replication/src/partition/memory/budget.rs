@@ -288,18 +288,20 @@ impl MemoryBudget {
             is_alone: true,
             evicts: self.may_be_freed(),
         };
-        let mut migrating = 0;
+        let (mut migrating, mut arriving) = (0, 0);
         for partition in self.partitions.iter() {
             let (usual, retained) = partition.footprint.log_parts();
             account.data += partition.footprint.data_bytes();
             account.fixed += usual;
             account.optional += retained + partition.footprint.pre_image_bytes();
             migrating += partition.footprint.migrating_bytes();
+            arriving += partition.footprint.arriving_bytes();
             account.is_alone &= partition.is_alone();
         }
-        // Keys are evicted for the part of a migrating item that the share cannot hold.
-        account.optional += migrating.min(account.share);
-        account.fixed += migrating.saturating_sub(account.share);
+        // Keys are evicted for the part of an arriving item that the share cannot hold.
+        let excess = arriving.saturating_sub(account.share);
+        account.optional += migrating.saturating_sub(excess);
+        account.fixed += excess;
         account
     }
 

@@ -8,7 +8,9 @@ use crate::partition::{Partition, Role};
 use crate::raft::inbox::Inbox;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
-use larder_keyspace::{HashSeed, KeyspaceShape};
+use larder_keyspace::key_map::{KeyMap, Ownership};
+use larder_keyspace::transactions::{Conditions, TransactionId};
+use larder_keyspace::{Deadline, HashSeed, KeyspaceShape, Limits};
 
 const MIB: usize = 1 << 20;
 const FOLLOWER: NodeNo = NodeNo(2);
@@ -448,4 +450,23 @@ fn a_container_needs_room_for_a_large_value_and_its_log_entry() {
     leader.budget.set_container_room(Some(100 * MIB as isize));
     assert_eq!(leader.judge(60 * MIB, 0), Verdict::Refused);
     assert!(leader.goes(40 * MIB, 0));
+}
+
+#[test]
+fn a_migration_is_charged_only_for_what_arrives_beyond_the_share() {
+    let (leader, id) = (Leader::new(64, 0), TransactionId { node: FOLLOWER, incarnation: 1, number: 1 });
+    let usage = || [leader.budget.used_bytes() / MIB, leader.budget.charged_bytes() / MIB];
+    let mut state = leader.partition.lock();
+    state.keyspace.set_string(b"large", &vec![0; 10 * MIB], Deadline::Clear, None);
+    let next = Ownership { partition: PartitionId(0), map: Arc::new(KeyMap::initial(2, HashSeed([1; 16]))) };
+    state.keyspace.transactions_mut().begin(id, PartitionId(0), Conditions { now: 0, limits: Limits::DEFAULT });
+    assert!(state.keyspace.transactions_mut().lock_range(id, next));
+    drop(state);
+    assert_eq!(usage(), [10, 10]);
+    assert!(leader.partition.lock().keyspace.transactions_mut().stage(id, 0, &vec![0; 10 * MIB]));
+    assert_eq!(usage(), [20, 12]);
+    assert!(leader.partition.lock().keyspace.transactions_mut().depart(id, 8 * MIB));
+    assert_eq!(usage(), [20, 4]);
+    leader.partition.lock().keyspace.transactions_mut().unlock(id);
+    assert_eq!(usage(), [10, 10]);
 }

@@ -24,8 +24,9 @@ pub(crate) struct Footprint {
     /// That and `log_bytes_max`, as counted in [`PartitionTable::bytes_bound`](crate::partition::PartitionTable).
     bound: Mutex<Option<Charge>>,
     pre_image_bytes: AtomicUsize,
-    /// The items that a step of a migration has prepared to import, or is about to remove.
+    /// The items that a step of a migration has prepared to import, or is about to remove, and the former alone.
     migrating_bytes: AtomicUsize,
+    arriving_bytes: AtomicUsize,
     /// The last entry that the data contains.
     index: AtomicU64,
     /// The map epoch of the data, and the last entry before it changed. A merge or split precedes its entry.
@@ -88,7 +89,9 @@ impl Footprint {
         let bytes = keyspace.measure() - pre_image_bytes;
         // Departing items were measured at another replica, which may not have compressed them.
         let migrating_bytes = keyspace.transactions().migrating_bytes().min(bytes);
+        let step = keyspace.transactions().range_holder().and_then(|id| keyspace.transactions().lock_of(id));
         self.migrating_bytes.store(migrating_bytes, Relaxed);
+        self.arriving_bytes.store(step.map_or(0, |lock| lock.prepared_bytes()), Relaxed);
         self.set_data_bytes(bytes - migrating_bytes);
     }
 
@@ -164,6 +167,11 @@ impl Footprint {
     #[inline]
     pub fn migrating_bytes(&self) -> usize {
         self.migrating_bytes.load(Relaxed)
+    }
+
+    #[inline]
+    pub fn arriving_bytes(&self) -> usize {
+        self.arriving_bytes.load(Relaxed)
     }
 
     /// The bytes of the log up to its compaction threshold, and those beyond.
