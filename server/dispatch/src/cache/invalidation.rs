@@ -45,6 +45,8 @@ pub enum StepFailure {
 /// The partitions that hold keys, as this node knows them.
 struct Holders {
     count: u16,
+    /// The most partitions that one of them may know of, including emptied ones.
+    known_max: u16,
     scope: Scope,
     /// The partitions whose only replica has shut down.
     stopped: Vec<u16>,
@@ -54,19 +56,29 @@ impl Holders {
     /// Whether the partition count in a step's reply confirms this list. A partition that knows of more partitions may
     /// have migrated keys to them.
     fn are_all(&self, known: i64) -> bool {
-        (1..=self.count.into()).contains(&known)
+        (1..=self.known_max.into()).contains(&known)
     }
 }
 
 impl CacheSteps {
     fn holders(&self) -> Holders {
         match self.router.routes.is_switched() {
-            true => Holders { count: 1, scope: Scope::All, stopped: Vec::new() },
+            true => Holders { count: 1, known_max: 1, scope: Scope::All, stopped: Vec::new() },
             false => {
                 let stopped =
                     self.router.routes.metadata().map(|it| it.state().stopped_partitions()).unwrap_or_default();
-                Holders { count: self.router.routes.sharded_map().partition_count(), scope: Scope::OwnOnly, stopped }
+                let count = self.router.routes.sharded_map().partition_count();
+                Holders { count, known_max: count, scope: Scope::OwnOnly, stopped }
             }
+        }
+    }
+
+    /// The holders without those that a merge has emptied. They still get the feeds, for the next split.
+    fn holders_with_keys(&self) -> Holders {
+        let all = self.holders();
+        match all.count > 1 && all.stopped.is_empty() && self.router.routes.is_single_partition() {
+            true => Holders { count: 1, known_max: u16::MAX, scope: Scope::All, ..all },
+            false => all,
         }
     }
 
@@ -157,7 +169,7 @@ impl CacheSteps {
     pub async fn invalidate(&self, sender: Sender, invalidation: &Invalidation) -> Result<(), StepFailure> {
         let mut id = 0;
         for attempt in 0..ATTEMPTS_MAX {
-            let holders = self.holders();
+            let holders = self.holders_with_keys();
             let is_broadcast = Self::is_broadcast(invalidation, &holders, attempt);
             // No partition refuses these for a key that is yet to be restored. Tagged items are never restored.
             if is_broadcast || invalidation.target.is_broad() {

@@ -180,11 +180,11 @@ fn node(context: &Context<'_>) -> Result<Arc<dyn NodePort>, CommandError> {
 }
 
 fn logs<'a>(keyspace: &'a mut Keyspace, node: &dyn NodePort) -> impl Iterator<Item = &'a mut ChangeLog> + use<'a> {
+    let in_use = keyspace.transactions().ownership().map(|own| own.map.partitions().len());
+    let logs = in_use.unwrap_or_else(|| node.topology().owners.len()).max(keyspace.regions().into());
     let limit_bytes = match node.settings().live().maxmemory() as usize {
         0 => LOG_BYTES_MAX,
-        bytes => {
-            (bytes / MEMORY_DIVISOR / node.topology().owners.len().max(keyspace.regions().into())).min(LOG_BYTES_MAX)
-        }
+        bytes => (bytes / MEMORY_DIVISOR / logs).min(LOG_BYTES_MAX),
     };
     change_log::open(keyspace, limit_bytes, (node.env().boot_ns)())
 }
