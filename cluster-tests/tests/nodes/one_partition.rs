@@ -170,6 +170,43 @@ fn a_queue_stays_in_its_partition_when_a_fourth_node_comes_and_goes() {
 }
 
 #[test]
+fn an_invalidation_leaves_out_the_partitions_that_a_merge_has_emptied() {
+    let cluster = Cluster::start(3, &[]);
+    let client = &mut cluster[0].connect().unwrap();
+    let place = |choice: &str, ranges| {
+        assert_eq!(cluster[0].say(&format!("LARDER KEYS {choice}")), "OK");
+        until_ranges(&cluster, ranges, || {});
+    };
+    let entries = || cluster[0].metric::<u64>(r#"larder_partition_applied_index{partition="5"}"#);
+    place("SPREAD", 12);
+    for (tag, key) in ["old", "kept"].iter().cycle().zip(keys().take(200)) {
+        assert_eq!(client.say(&format!("CACHE.SET {key} v TAGS 1 {tag}")), "OK");
+    }
+    place("AUTO", 1);
+    let before = entries();
+    (0..50).for_each(|_| assert_eq!(client.say("CACHE.INVALIDATE TAGS 1 old"), "OK"));
+    assert!(entries() - before < 50);
+    place("SPREAD", 12);
+    assert!(keys().take(200).map(|key| client.say(&format!("GET {key}"))).eq(["nil", "v"].repeat(100)));
+}
+
+#[test]
+fn a_full_cluster_that_cannot_evict_splits_in_whole_steps() {
+    let flags = ["--maxmemory=32mb", "--maxmemory-policy=noeviction", "--compression=no"];
+    let mut cluster = Cluster::start(3, &flags);
+    let (client, value) = (&mut cluster[0].connect().unwrap(), "v".repeat(4000));
+    let is_stored = |number: &i64| client.words(&format!("SET item:{number} {value}")).unwrap().text() == "OK";
+    let stored = (0..).take_while(is_stored).count();
+    let entries = |cluster: &Cluster| cluster[0].metric::<usize>(r#"larder_partition_applied_index{partition="0"}"#);
+    let before = entries(&cluster);
+    cluster.add();
+    until_ranges(&cluster, 12, || {});
+    // A step after a refusal moves four of these keys.
+    assert!(entries(&cluster) - before < stored / 8, "{} entries for {stored} keys", entries(&cluster) - before);
+    assert_eq!(cluster[3].ask("DBSIZE").integer(), stored as i64);
+}
+
+#[test]
 fn nothing_splits_while_events_are_stored() {
     let mut cluster = Cluster::start(1, &["--notify-keyspace-events", "A", "--notify-keyspace-stream", "events"]);
     (0..3).for_each(|_| _ = cluster.add());

@@ -33,6 +33,8 @@ impl KeyPlacement {
             };
             let is_saturated = split_seconds > 0 && !state.stays_single_partition() && !status.hot_spots.is_empty();
             this.is_saturated.store(is_saturated, Relaxed);
+            let commands: u64 = status.load_reports.values().map(|report| report.traffic.commands()).sum();
+            this.command_rate.store(commands / ROUND.as_secs(), Relaxed);
             if let Some(action) = balancer.observe(&state, &status.load_reports, facts) {
                 // If this fails, the balancer comes to the same result later.
                 this.execute_action(action).await;

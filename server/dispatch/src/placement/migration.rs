@@ -5,6 +5,7 @@
 
 use super::KeyPlacement;
 use super::change::{Change, Pieces};
+use super::pace::{Pace, SMALL_STEP_BYTES};
 use crate::batch::Failure;
 use crate::commit::AbortReason;
 use crate::commit::attempt::Patience;
@@ -19,11 +20,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::yield_now;
 
-/// A step moves about this many items, or this much memory. Other clients of a core wait for each phase of it.
-const STEP_ITEMS: usize = 1024;
-const STEP_BYTES: usize = 1024 * 1024;
-/// The size of a step after a full node has refused one.
-const SMALL_STEP_BYTES: usize = 16 * 1024;
 /// Maximum listings to fill one step. A listing costs no log entry.
 const LISTINGS_MAX: usize = 32;
 /// A larger item would hold up the other keys of its step. It is pinned to its partition, and moves alone afterwards.
@@ -47,6 +43,8 @@ pub(crate) struct Migrator {
     width: Option<u64>,
     failures: u32,
     was_out_of_memory: bool,
+    /// Whether any step was, since there last was nothing to do. A node that cannot evict would refuse every other one.
+    has_met_full_node: bool,
     skips_left: u32,
     unpin_due_ns: u64,
     unpin_turn: usize,
@@ -77,6 +75,7 @@ impl Migrator {
             Err(AbortReason::Overdue) => placement.router.memory.reserve_bytes().is_some(),
             _ => matches!(result, Err(AbortReason::Failed(Failure::OutOfMemory))),
         };
+        self.has_met_full_node = self.was_out_of_memory || self.has_met_full_node && !matches!(result, Ok(false));
         if let (Err(reason), STALLED_FAILURES..) = (result, self.failures) {
             static STALLED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = STALLED.may_repeat() {
@@ -141,7 +140,8 @@ impl Migrator {
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
         let mut change = Change::begin(placement, map, others).await?;
         change.lock_source(source, &map.advanced((source, locked))).await?;
-        let step_bytes = if self.was_out_of_memory { SMALL_STEP_BYTES } else { step_bytes(placement) };
+        let (pace, reserve_bytes) = (placement.pace(), placement.router.memory.reserve_bytes());
+        let step_bytes = if self.was_out_of_memory { SMALL_STEP_BYTES } else { pace.bytes(reserve_bytes) };
         let bytes_max = item_bytes_max(placement, state).min(SHARED_STEP_ITEM_BYTES_MAX);
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
@@ -149,16 +149,16 @@ impl Migrator {
             end = listing.end;
             items.extend(listing.items.into_iter().filter(|item| map.position(&item.key) < end));
             let bytes: usize = items.iter().map(|item| item.bytes).sum();
-            if end >= locked || items.len() > STEP_ITEMS * 3 / 4 || bytes >= step_bytes {
+            if end >= locked || items.len() > pace.items * 3 / 4 || bytes >= step_bytes {
                 break;
             }
             yield_now().await;
         }
         items.sort_by_cached_key(|item| map.position(&item.key));
-        let mut bytes = 0;
+        let (mut bytes, mut count) = (0, 0);
         let last = items.iter().find(|item| {
-            bytes += item.bytes;
-            bytes >= step_bytes.min(bytes_max)
+            (bytes, count) = (bytes + item.bytes, count + 1);
+            bytes >= step_bytes.min(bytes_max) || count >= pace.items
         });
         let end = last.map_or(END, |item| map.position(&item.key) + 1).min(end).min(locked);
         items.truncate(items.partition_point(|item| map.position(&item.key) < end));
@@ -185,8 +185,9 @@ impl Migrator {
         items: &[ListedItem],
     ) {
         let (memory, bytes) = (&placement.router.memory, items.iter().map(|item| item.bytes).sum::<usize>());
-        let is_needed = self.was_out_of_memory || memory.reserve_bytes().is_some_and(|reserve| bytes > reserve / 2);
-        let pieces = Pieces { bytes: step_bytes(placement), share_bytes: memory.working_share_bytes() };
+        let is_needed = self.has_met_full_node || memory.reserve_bytes().is_some_and(|reserve| bytes > reserve / 2);
+        let pieces =
+            Pieces { bytes: Pace::FULL.bytes(memory.reserve_bytes()), share_bytes: memory.working_share_bytes() };
         change.pieces = (state.level >= FeatureLevel::MIGRATION_IN_PIECES).then_some(pieces);
         if is_needed && (change.pieces.is_some() || bytes <= whole_bytes_max(placement).max(2 * SMALL_STEP_BYTES)) {
             change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
@@ -255,12 +256,6 @@ async fn targets_with_memory(
             || loads.get(&no.0).is_some_and(|load| load.used_bytes + bytes < load.budget_bytes / 16 * 15)
     };
     (0..state.partitions.len() as u16).map(PartitionId).filter(|id| nodes(*id).all(is_fine)).collect()
-}
-
-/// A node holds the items of a step twice until it commits, and has them in a log. That must fit into the reserve
-/// beside the writes of clients, or keys would be evicted for it.
-fn step_bytes(placement: &KeyPlacement) -> usize {
-    placement.router.memory.reserve_bytes().map_or(STEP_BYTES, |bytes| (bytes / 4).clamp(SMALL_STEP_BYTES, STEP_BYTES))
 }
 
 /// What working memory can hold of items that move whole: one copy is prepared, and another is in the log.

@@ -12,6 +12,7 @@ pub(crate) mod learning;
 pub(crate) mod load;
 pub(crate) mod migration;
 pub(crate) mod mode;
+mod pace;
 
 use crate::batch::{Delivery, Failure};
 use crate::commit::Resolver;
@@ -39,10 +40,11 @@ use larder_metadata::{MetadataCommand, MetadataState};
 use larder_protocol::{Slot, slot_of};
 use larder_replication::partition::Role;
 use migration::Migrator;
+use pace::Pace;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -65,6 +67,8 @@ pub struct KeyPlacement {
     migration_lacks_memory: AtomicBool,
     /// Whether a partition is saturated, so that even single-partition mode may need affinity rules soon.
     is_saturated: AtomicBool,
+    /// The commands a second of all nodes' clients, while this node is in charge.
+    command_rate: AtomicU64,
 }
 
 impl KeyPlacement {
@@ -76,6 +80,7 @@ impl KeyPlacement {
             has_learned: false.into(),
             migration_lacks_memory: false.into(),
             is_saturated: false.into(),
+            command_rate: 0.into(),
         }
     }
 
@@ -197,6 +202,10 @@ impl KeyPlacement {
             .then_some(self.router.routes.metadata()?.state())
     }
 
+    fn pace(&self) -> Pace {
+        Pace::beside(self.command_rate.load(Relaxed))
+    }
+
     pub fn migration_lacks_memory(&self) -> bool {
         self.migration_lacks_memory.load(Relaxed)
     }
@@ -208,7 +217,8 @@ impl KeyPlacement {
             let (env, begun_ns, mut has_advanced) = (this.router.env, this.router.now().boot_ns, false);
             if let Some(planned) = this.router.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version))
             {
-                this.router.memory.set_migrating(this.router.may_be_migrating());
+                let has_pins = !this.router.routes.sharded_map().pins.is_empty();
+                this.router.memory.set_migrating(has_pins || this.router.may_be_migrating());
                 needs_survey = needs_survey && !this.router.survey_key_maps().await;
                 this.follow_key_map(planned, &mut waits).await;
                 if let Some(state) = this.state_if_in_charge() {
@@ -220,9 +230,10 @@ impl KeyPlacement {
                 this.migration_lacks_memory.store(migrator.lacks_memory(), Relaxed);
             }
             // Clients catch up between the steps.
-            let pause = Duration::from_nanos(this.router.now().boot_ns.saturating_sub(begun_ns)) / 4;
+            let pause =
+                this.pace().pause_after(Duration::from_nanos(this.router.now().boot_ns.saturating_sub(begun_ns)));
             drop(this);
-            if has_advanced { (env.sleep)(pause.min(PERIOD)).await } else { env.next_timer_tick(PERIOD).await }
+            if has_advanced { (env.sleep)(pause).await } else { env.next_timer_tick(PERIOD).await }
         }
     }
 
