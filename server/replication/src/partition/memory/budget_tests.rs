@@ -8,9 +8,10 @@ use crate::partition::{Partition, Role};
 use crate::raft::inbox::Inbox;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_keyspace::collections::limits::Limits;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_keyspace::transactions::{Conditions, TransactionId};
-use larder_keyspace::{Deadline, HashSeed, KeyspaceShape, Limits};
+use larder_keyspace::{Deadline, HashSeed, KeyspaceShape};
 
 const MIB: usize = 1 << 20;
 const FOLLOWER: NodeNo = NodeNo(2);
