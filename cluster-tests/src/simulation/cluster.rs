@@ -59,6 +59,8 @@ pub struct Cluster {
     over: AtomicBool,
     /// How many nodes are asking for the stop permit, or restarting with it.
     pub stops: AtomicU64,
+    /// Whether a scenario waits for a merge, which cannot end while an operator keeps reversing it.
+    pub(super) awaits_merge: AtomicBool,
 }
 
 /// Peer ports are numbered from here; each new address takes the next one.
@@ -94,6 +96,7 @@ impl Cluster {
             disks: AtomicU64::new(0),
             over: AtomicBool::new(false),
             stops: AtomicU64::new(0),
+            awaits_merge: AtomicBool::new(false),
         });
         let watched = Arc::clone(&cluster);
         spawn_on(ENV, async move {

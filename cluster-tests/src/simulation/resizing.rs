@@ -11,6 +11,7 @@ use super::operator::{has_only_pins, relieve_pinned_item};
 use super::power;
 use super::runtime::{MachineClock, current, ms, sleep};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::map_epoch::KeyOrder;
 use larder_base::topology::NodeState;
 use larder_cluster::placement::layout::next_plan;
 use larder_metadata::{LayoutPlan, MetadataCommand, PartitionRecord};
@@ -20,6 +21,8 @@ use std::sync::atomic::Ordering;
 
 const PROMISE: &str = "a full cache changes its size unnoticed";
 const CHANGE_NS_MAX: u64 = 60_000_000_000;
+/// For so long, a client may reverse a merge with LARDER KEYS.
+const REVERSALS_NS: u64 = 10_000_000_000;
 /// The cache is written to for so long after the start of a change, and then left alone to save CPU time.
 const WRITTEN_BYTES: usize = LIMIT_BYTES / 4;
 
@@ -98,10 +101,16 @@ pub(super) async fn crash(cluster: &Arc<Cluster>) {
 
 /// Waits until the cluster has `size` members, and their layout. Returns what is wrong if that does not happen.
 async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
-    let end_ns = current().now_ns() + CHANGE_NS_MAX;
-    while current().now_ns() < end_ns && !cluster.network.judge.is_broken() {
+    let begun_ns = current().now_ns();
+    while current().now_ns() < begun_ns + CHANGE_NS_MAX && !cluster.network.judge.is_broken() {
         sleep(ms(50)).await;
         let state = cluster.metadata.latest_state();
+        if size <= state.replicas() && current().now_ns() > begun_ns + REVERSALS_NS {
+            cluster.awaits_merge.store(true, Ordering::Relaxed);
+            if state.keys.stay_spread {
+                let _ = cluster.metadata.propose(None, MetadataCommand::Keys(KeyOrder::StaySpread(false))).await;
+            }
+        }
         // A large item stays where it is until it can move in pieces.
         if state.uses_switch() && has_only_pins(cluster) {
             let _ = cluster.metadata.propose(None, MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await;
@@ -122,6 +131,7 @@ async fn until_resized(cluster: &Cluster, size: usize) -> Option<String> {
             && state.plan.as_ref().is_some_and(has_layout)
             && next_plan(&state, size <= state.replicas()).is_none()
         {
+            cluster.awaits_merge.store(false, Ordering::Relaxed);
             return None;
         }
     }

@@ -8,6 +8,7 @@ use crate::linearizability::{Operation, Outcome, PairInput, PairOutput};
 use crate::process::Value;
 use bytes::Bytes;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 const PAIRS: u64 = 3;
 /// The longest wait for replies.
@@ -48,7 +49,7 @@ impl Client {
             let Some(connection) = self.cluster.connect_by(|count| self.stream.below(count)) else { return };
             self.connection = Some(connection);
         }
-        if self.stream.below(50) == 0 {
+        if self.stream.below(50) == 0 && !self.cluster.awaits_merge.load(Relaxed) {
             // An operator splits the partitions again. The next transaction may merge them.
             let spread: [&[&[u8]]; 2] = [&[b"LARDER", b"KEYS", b"SPREAD"], &[b"LARDER", b"KEYS", b"AUTO"]];
             self.ask(&spread).await;
