@@ -1,7 +1,7 @@
 //! How large the steps of a migration are, and how long it pauses between them.
 //!
-//! The clients of a core wait for each phase of a step, and a write passes several nodes. So steps are small while
-//! there are clients, although that takes more CPU time for each key.
+//! The clients of a core wait for each phase of a step, and a write passes several nodes. So while there are clients,
+//! steps are small and take half of the time. That costs more CPU time for each key, and more round trips.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(super) struct Pace {
 
 impl Pace {
     pub const FULL: Self = Self { items: 1024, bytes: 1024 * 1024, pause_percent: 25 };
-    const YIELDING: Self = Self { items: 256, bytes: 256 * 1024, pause_percent: 50 };
+    const YIELDING: Self = Self { items: 256, bytes: 256 * 1024, pause_percent: 100 };
 
     pub fn beside(commands_a_second: u64) -> Self {
         if commands_a_second < YIELDING_FROM { Self::FULL } else { Self::YIELDING }
@@ -48,9 +48,9 @@ mod tests {
             (0, None, 1024, 10),
             (99, Some(8192), 1024, 10),
             (0, Some(2048), 512, 10),
-            (100, Some(8192), 256, 20),
-            (100, Some(512), 128, 20),
-            (100, Some(1), 16, 20),
+            (100, Some(8192), 256, 40),
+            (100, Some(512), 128, 40),
+            (100, Some(1), 16, 40),
         ] {
             let pace = Pace::beside(commands);
             assert_eq!(pace.bytes(reserve_kib.map(|kib| kib * 1024)), step_kib * 1024);
