@@ -17,6 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const SPEED: u64 = 200 << 20;
 const SPEED_IF_IDLE: u64 = 50 << 20;
 const SPEED_IF_BUSY: u64 = 10 << 20;
+/// The same for keys that migrate between partitions, on idle and on busy nodes (`benches -- resize`).
+const MIGRATION_SPEED_IF_IDLE: u64 = 40 << 20;
+const MIGRATION_SPEED_IF_BUSY: u64 = 8 << 20;
 /// CPU utilization from which a node counts as busy.
 const BUSY_PERCENT: u64 = 5;
 
@@ -66,6 +69,11 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
     }
     plan.bytes = coming.values().map(IncomingBytes::bytes).sum();
     plan.seconds = seconds(state, stats, &coming);
+    if is_sharding {
+        // All ranges but the first migrate, one after the other, also between the nodes that keep them.
+        let bytes = partition_bytes(stats, PartitionId(0));
+        plan.seconds = plan.seconds.max((bytes - bytes / slots.count() as u64).div_ceil(migration_speed(stats)));
+    }
     if let Some((no, budget_bytes)) = newcomer
         && let Some(node) = nodes.get_mut(&no)
     {
@@ -171,11 +179,19 @@ impl IncomingBytes {
     }
 }
 
+fn is_busy(stats: &AllStats) -> bool {
+    stats.values().any(|one| one.busy_percent >= BUSY_PERCENT)
+}
+
+fn migration_speed(stats: &AllStats) -> u64 {
+    if is_busy(stats) { MIGRATION_SPEED_IF_BUSY } else { MIGRATION_SPEED_IF_IDLE }
+}
+
 /// Estimates the transfer time. A node receives one replica at a time, at its measured rate. The setting `move-rate`
 /// limits what each node sends.
 pub(crate) fn seconds(state: &MetadataState, stats: &AllStats, coming: &BTreeMap<NodeNo, IncomingBytes>) -> u64 {
     let rate = state.shared_number(setting!("move-rate"));
-    let moving = match stats.values().any(|one| one.busy_percent >= BUSY_PERCENT) {
+    let moving = match is_busy(stats) {
         _ if rate > 0 => SPEED,
         // Receiving nodes also send, and both directions compete for the same time budget.
         true if coming.len() > 1 => SPEED_IF_BUSY / 2,
@@ -362,6 +378,19 @@ pub(crate) mod tests {
         let nodes = Vec::from_iter(plan.nodes.iter().map(|it| (it.replicas, it.replicas_then, it.used_bytes_then)));
         assert_eq!(nodes, [(1, 9, 900), (1, 9, 900), (1, 9, 900), (0, 9, 900)]);
         assert!(plan.notes.iter().any(|note| note.contains("keys migrate")), "{plan}");
+    }
+
+    #[test]
+    fn a_split_takes_as_long_as_its_migration() {
+        let (mut state, mut stats) = born_with(1, 3);
+        state.level = larder_base::feature_level::FeatureLevel::NEWEST;
+        for (busy_percent, speed) in [(0, MIGRATION_SPEED_IF_IDLE), (30, MIGRATION_SPEED_IF_BUSY)] {
+            for one in stats.values_mut() {
+                (one.held, one.busy_percent, one.speed) = ([(0, 12 * speed)].into(), busy_percent, SPEED);
+            }
+            let join = Change::Join { memory_bytes: None, zone: None };
+            assert_eq!(plan(&state, &stats, &join, None).unwrap().seconds, 11);
+        }
     }
 
     #[test]
