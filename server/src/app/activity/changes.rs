@@ -102,6 +102,9 @@ fn of_partitions(before: &MetadataState, now: &MetadataState) -> Vec<Observation
     let moving = replicas_to_move(now);
     if (moving > 0) != (replicas_to_move(before) > 0) {
         let message = match moving {
+            0 if now.plan.as_ref().is_some_and(|plan| !plan.is_reached) => {
+                "all replicas are in place, and keys are still migrating".to_owned()
+            }
             0 => "rebalancing finished".to_owned(),
             _ => format!("rebalancing started: {} to move", replicas(moving)),
         };
@@ -154,9 +157,11 @@ pub(super) fn setting_change(setting: &Setting, value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use larder_base::ids::{Incarnation, NodeName};
+    use larder_base::ids::{Incarnation, NodeName, ReplicaId};
+    use larder_base::layout::Layout;
     use larder_base::topology::HostPort;
     use larder_config::SETTINGS;
+    use larder_metadata::{MetadataCommand, Settings};
 
     fn cluster(nodes: &[(u32, NodeState)]) -> MetadataState {
         let address = HostPort { host: "h".into(), port: 1 };
@@ -199,6 +204,20 @@ mod tests {
         );
         assert_eq!(kinds(&[(1, Draining), (1, Draining), (1, Left)], &[(1, Left)]), ["leave", "leave"]);
         assert!(kinds(&[(1, Joining), (1, Up)], &[(1, Up), (1, Up)]).is_empty());
+    }
+
+    #[test]
+    fn rebalancing_has_not_finished_while_keys_migrate() {
+        let (mut before, voter) = (MetadataState::default(), ReplicaId::default());
+        let settings = Settings { partitions: 1, replicas: 1, hash_seed: [1; 16] };
+        before.apply(MetadataCommand::CreateCluster { id: [9; 20], settings }).unwrap();
+        before.partitions[0].voters = vec![voter];
+        let mut now = before.clone();
+        now.partitions[0].target = vec![voter.node];
+        assert_eq!(between(&before, &now)[0].message, "rebalancing finished");
+        let (layout, groups, load_splits) = (Layout::initial(1), Default::default(), Vec::new());
+        now.plan = Some(LayoutPlan { version: 1, is_reached: false, layout, groups, load_splits });
+        assert!(between(&before, &now)[0].message.ends_with("keys are still migrating"));
     }
 
     #[test]
