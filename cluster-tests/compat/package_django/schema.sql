@@ -36,6 +36,14 @@ CREATE TABLE shop_folder (id int PRIMARY KEY, parent_id int, kind_id int, target
 CREATE TABLE shop_paper (id int PRIMARY KEY, tenant text, folder_id int);
 CREATE TABLE shop_folder_links (id serial PRIMARY KEY, folder_id int, paper_id int);
 CREATE TABLE django_content_type (id serial PRIMARY KEY, app_label text, model text);
+-- After such changes, the feed would invalidate these tables at its next heartbeat, in the middle of a later test.
+CREATE ROLE north;
+CREATE ROLE south;
+GRANT USAGE ON SCHEMA north TO north;
+GRANT USAGE ON SCHEMA south TO south;
+GRANT SELECT ON north.shop_note, shop_folder_links TO north;
+GRANT SELECT ON south.shop_note, shop_folder_links TO south;
+ALTER TABLE shop_folder_links ENABLE ROW LEVEL SECURITY;
 
 CREATE TABLE barrier (id uuid PRIMARY KEY);
 CREATE PUBLICATION larder FOR ALL TABLES;

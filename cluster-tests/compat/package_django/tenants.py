@@ -111,11 +111,6 @@ class Tenants(Case):
     def test_roles(self):
         from larder_cache.django import UntaggableError
 
-        for name in ROWS:
-            sql(f"CREATE ROLE {name}; GRANT USAGE ON SCHEMA {name} TO {name}")
-            sql(f"GRANT SELECT ON {name}.shop_note, shop_folder_links TO {name}")
-        sql("ALTER TABLE shop_folder_links ENABLE ROW LEVEL SECURITY")
-        wait_for_feed()
         links = Folder.links.through.objects.all()
         self.assertEqual(len(cache.fetch(links)), 2)
         sql("SET ROLE north")
