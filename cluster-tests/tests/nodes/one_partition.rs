@@ -158,10 +158,18 @@ fn a_queue_stays_in_its_partition_when_a_fourth_node_comes_and_goes() {
     assert_listed(&cluster, 4);
 
     assert_eq!(cluster[0].say(&format!("LARDER DRAIN {}", cluster[3].address())), "OK");
-    until_ranges(&cluster, 1, &mut work);
+    assert!(transactions(&cluster) <= 1, "only the job that meets the start of the split needs a transaction");
+    until_ranges(&cluster, 1, || {
+        work();
+        // Jobs need transactions from the last step until their node learns of it. DBSIZE reads the latest key map.
+        let (count, _) = (transactions(&cluster), cluster[0].say("DBSIZE"));
+        assert!(count <= 1 || cluster[0].status()["together"] == true, "{count} transactions during the merge");
+    });
     until_masters(&cluster, 3);
     assert_listed(&cluster, 3);
-    assert!(transactions(&cluster) <= 1, "only the job that meets the start of the split needs a transaction");
+    let before = transactions(&cluster);
+    work();
+    assert_eq!(transactions(&cluster), before);
     wait_until("the events show both migrations", LIMIT, || {
         let events = cluster[0].say("LARDER EVENTS");
         let has_both = ["are migrating to a layout of 12", "have migrated to one"].iter().all(|it| events.contains(it));
