@@ -52,12 +52,15 @@ fn a_value_for_which_eviction_could_not_make_room_evicts_nothing() {
 
 #[test]
 fn a_replicated_value_evicts_about_its_size() {
-    let (_cluster, mut client) = start(3, "allkeys-lru");
-    fill(&mut client, "page", 36, "");
-    let before = keys(&mut client);
-    assert_eq!(set(&mut client, 8 * MIB), "OK");
-    let evicted_mib = (before - keys(&mut client)) / 256;
-    assert!((6..12).contains(&evicted_mib), "{evicted_mib} MiB");
+    // The first node leads, and the second forwards.
+    for node in [0, 1] {
+        let (cluster, mut client) = start(3, "allkeys-lru");
+        fill(&mut client, "page", 36, "");
+        let before = keys(&mut client);
+        assert_eq!(set(&mut cluster[node].connect().unwrap(), 8 * MIB), "OK");
+        let evicted_mib = (before - keys(&mut client)) / 256;
+        assert!((6..12).contains(&evicted_mib), "{evicted_mib} MiB through node {node}");
+    }
 }
 
 fn resident_mib(node: &Node) -> usize {

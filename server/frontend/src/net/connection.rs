@@ -450,6 +450,9 @@ impl Connection {
         stream: &mut Socket,
     ) -> Result<bool, End> {
         let Buffers { input, batch, output, .. } = buffers;
+        // The input and its copy in a sub-batch stay until the leader has answered, which may have to evict first.
+        let _running =
+            (consumed >= LARGE_BYTES as usize).then(|| self.node.clients().account_running_command(2 * consumed));
         let mut waiting = WaitingBatch::new(input, consumed, batch, self.executor.session().version);
         waiting.take_turn(&mut self.connection_io, stream).await?;
         *at = {

@@ -238,7 +238,9 @@ impl MemoryBudget {
     /// returned to the system at once.
     pub fn record_resident_bytes(&self, resident: usize) -> bool {
         let (account, before) = (self.account(), self.fragmentation.bytes());
-        let uncharged = account.used() - account.charged() + self.working_memory().incoming;
+        // An entry takes memory before a log has it, also while it waits for evictions.
+        let unlogged = self.demand_bytes() + self.in_flight_bytes();
+        let uncharged = account.used() - account.charged() + self.working_memory().incoming + unlogged;
         let bytes_max = match () {
             () if !account.evicts => 0,
             // Nothing could be evicted for more. Or the excess is of working memory, which is counted only roughly.

@@ -236,6 +236,22 @@ fn the_buffers_of_further_raft_groups_displace_no_keys() {
 }
 
 #[test]
+fn an_entry_that_waits_or_is_in_flight_is_no_fragmentation() {
+    let Leader { budget, .. } = Leader::new(256, 248);
+    let grows = || {
+        (0..20).for_each(|_| _ = budget.record_resident_bytes(268 * MIB));
+        budget.charged_bytes() > 249 * MIB
+    };
+    let demand = budget.demand(12 * MIB, 0);
+    assert!(!grows());
+    drop(demand);
+    budget.take(12 * MIB);
+    assert!(!grows());
+    budget.give_back(12 * MIB);
+    assert!(grows());
+}
+
+#[test]
 fn fragmentation_is_evicted_for_as_a_surplus_one_step_at_a_time() {
     let Leader { partition, budget, .. } = Leader::new(256, 248);
     let measure = |times| (0..times).for_each(|_| assert!(budget.record_resident_bytes(300 * MIB)));
