@@ -1,6 +1,6 @@
-//! Offloaded commands do not block the node: commands on other keys go on, and a node keeps most of its leaderships.
+//! Offloaded commands do not block the node: commands on other keys go on, and a node keeps its leaderships.
 
-use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, SHARDED};
+use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, Permit, SHARDED};
 use larder_protocol::slot_of;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,12 +10,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// clients get thousands done in the time.
 const WRITES_MIN: usize = 20;
 const PARTITIONS: usize = 12;
-/// Partitions that each of the three nodes leads.
-const LED: usize = 4;
 
-/// Number of elections won since the nodes started.
+/// Number of elections won since the nodes started, including those of leadership transfers.
 fn elections(cluster: &Cluster) -> usize {
-    let won = |line: &&str| line.contains("role changed") && line.contains("leader");
+    let won = |line: &&str| line.contains("role changed") && line.contains("role=leader");
     (0..cluster.len()).map(|node| cluster[node].log().lines().filter(won).count()).sum()
 }
 
@@ -34,6 +32,7 @@ impl Drop for StopAtEnd<'_> {
 
 #[test]
 fn offloaded_commands_block_neither_clients_nor_heartbeats() {
+    let _permits = Permit::acquire_all();
     let cluster = Cluster::start(3, &[&SHARDED[..], &[NO_MERGES_BY_LOAD]].concat());
     let mut client = Client::connect(cluster[0].address(), TIMEOUT).unwrap();
     let (element, number) = (vec![b'v'; 10_000], |at: u64| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 40).to_string());
@@ -81,8 +80,8 @@ fn offloaded_commands_block_neither_clients_nor_heartbeats() {
             assert_eq!(client.words("EXEC").unwrap().elements().len(), 4);
         }
     });
-    // On a machine with few cores, a partition may lose its leader. A node that is blocked would lose all of its
-    // leaderships.
+    // On a machine with few cores, one partition may lose its leader, and get it back. A node that is blocked would
+    // lose all four of its leaderships.
     let won = elections(&cluster) - before;
-    assert!(won < LED, "{won} elections");
+    assert!(won <= 2, "{won} elections");
 }

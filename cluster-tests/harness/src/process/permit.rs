@@ -26,6 +26,10 @@ impl Ledger {
     }
 }
 
+fn nodes_max() -> usize {
+    NODES_PER_CORE * thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// The permit to run one node. Each [`Node`](super::Node) has one; a test takes them for nodes that a script starts.
 pub struct Permit(ThreadId);
 
@@ -35,7 +39,7 @@ impl Permit {
     /// A test that already has nodes does not wait, since two such tests could wait for each other. Nor does a thread
     /// that a test has spawned, which is known by its lack of a name.
     pub fn acquire(nodes: usize) -> Vec<Self> {
-        let nodes_max = NODES_PER_CORE * thread::available_parallelism().map_or(1, usize::from);
+        let nodes_max = nodes_max();
         let thread = thread::current();
         let mut ledger = LEDGER.lock();
         if thread.name().is_some() && !ledger.running.contains(&thread.id()) {
@@ -46,6 +50,11 @@ impl Permit {
         }
         ledger.running.extend(std::iter::repeat_n(thread.id(), nodes));
         (0..nodes).map(|_| Self(thread.id())).collect()
+    }
+
+    /// Waits until no other test has nodes, and keeps it so. It is for a test that counts on timely heartbeats.
+    pub fn acquire_all() -> Vec<Self> {
+        Self::acquire(nodes_max())
     }
 
     pub(super) fn acquire_one() -> Self {
