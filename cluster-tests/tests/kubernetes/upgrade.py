@@ -4,7 +4,7 @@ from control_plane import run, wait_until
 from load import Load
 from release import CHART, Release, Secrets
 
-RELEASE_COMMIT = "c771606a"
+RELEASE_COMMIT = "4ae7481a"
 
 
 class Upgrade(Release):

@@ -1,6 +1,7 @@
 //! A cluster of the last release is upgraded node by node, under load, and rolled back.
 //!
-//! `LARDER_EARLIER` names its program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
+//! `LARDER_EARLIER` names its program; `cluster-tests/upgrade-from COMMIT` builds one and sets it. The tests of
+//! feature levels 4 and 5 need version 0.5.0 in `LARDER_FIFTH`.
 
 mod conversion;
 mod low_level;
@@ -28,17 +29,25 @@ const CHECKPOINTS: &[&str] = &["--save", "86400 1"];
 const LOG: &[&str] = &["--persist", "log"];
 
 fn earlier() -> Option<PathBuf> {
-    let program = std::env::var_os("LARDER_EARLIER").map(PathBuf::from);
+    program_in("LARDER_EARLIER")
+}
+
+fn fifth() -> Option<PathBuf> {
+    program_in("LARDER_FIFTH")
+}
+
+fn program_in(variable: &str) -> Option<PathBuf> {
+    let program = std::env::var_os(variable).map(PathBuf::from);
     if program.is_none() {
-        leave_out("the earlier program in LARDER_EARLIER (cluster-tests/upgrade-from COMMIT builds one)");
+        leave_out(&format!("a released program in {variable} (cluster-tests/upgrade-from builds one)"));
     }
     program
 }
 
-/// A cluster that the earlier version has founded, and that runs this one.
+/// A cluster that version 0.5 has founded, and that runs this one.
 fn at_fifth_level(nodes: usize, flags: &[&str]) -> Option<Cluster> {
     let mut cluster =
-        Cluster::start_at(vec![NodeSite { program: Some(earlier()?), ..NodeSite::default() }; nodes], flags);
+        Cluster::start_at(vec![NodeSite { program: Some(fifth()?), ..NodeSite::default() }; nodes], flags);
     restart_all(&mut cluster, Signal::TERM, None);
     Some(cluster)
 }
@@ -282,13 +291,13 @@ fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
         check_tags(&cluster, step + 1);
         check_leases(&cluster, node);
         assert_eq!(contents(&mut client), before, "after step {step}");
-        assert!(has_groups(&cluster[node]) && cluster[node].status()["level"] == 5, "after step {step}");
+        assert!(has_groups(&cluster[node]) && cluster[node].status()["level"] == 6, "after step {step}");
     }
     assert!(cluster[0].status()["transactions"]["committed"].as_u64() > Some(0), "transfers span partitions");
     let (done, text) = upgrade_at(&cluster[0], &[]);
     assert!(done && text.contains("all nodes are upgraded"), "{text}");
     let (done, text) = upgrade_at(&cluster[0], &["--finish"]);
-    assert!(done && text.contains("level 6: no upgrade is under way"), "{text}");
+    assert!(done && text.contains("level 7: no upgrade is under way"), "{text}");
     work_at(cluster.addresses());
     transfers.verify(&mut cluster[3].connect().unwrap());
     check_tags(&cluster, TAGS - 1);
@@ -315,7 +324,7 @@ fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
 
 #[test]
 fn the_topology_that_clients_see_changes_when_the_upgrade_is_finished() {
-    let Some(earlier) = earlier() else { return };
+    let Some(earlier) = fifth() else { return };
     let host = |last| [127, 0, 4, last].into();
     let place =
         |last| NodeSite { host: host(last), program: Some(earlier.clone()), replica_port: None, ..NodeSite::default() };
@@ -351,8 +360,8 @@ fn the_topology_that_clients_see_changes_when_the_upgrade_is_finished() {
 }
 
 #[test]
-fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
-    let Some(earlier) = earlier() else { return };
+fn merged_keys_of_version_0_5_spread_over_new_nodes() {
+    let Some(earlier) = fifth() else { return };
     let mut cluster =
         Cluster::start_at(vec![NodeSite { program: Some(earlier), ..NodeSite::default() }; 3], CHECKPOINTS);
     let mut client = cluster[0].connect().unwrap();
@@ -375,8 +384,8 @@ fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
 }
 
 #[test]
-fn one_partition_of_the_earlier_version_gets_three_masters_and_splits() {
-    let Some(earlier) = earlier() else { return };
+fn one_partition_of_version_0_5_gets_three_masters_and_splits() {
+    let Some(earlier) = fifth() else { return };
     for keys in ["auto", "together"] {
         let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
         let mut cluster = Cluster::start_at(vec![old; 3], &[LOG, &["--partitions", "1"]].concat());

@@ -177,10 +177,14 @@ impl FeatureLevel {
     pub const ONE_PARTITION: Self = Self(6);
     /// A large item migrates in pieces.
     pub const MIGRATION_IN_PIECES: Self = Self(6);
+    /// What version 0.6 understands.
+    pub const SIXTH: Self = Self(6);
+    /// The metadata group records that a loss may have left parts of distributed transactions.
+    pub const PARTIAL_TRANSACTIONS: Self = Self(7);
     /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
     pub const OLDEST_LIVE: Self = Self::FIFTH;
     /// The highest level that this program supports.
-    pub const NEWEST: Self = Self(6);
+    pub const NEWEST: Self = Self(7);
 
     /// The highest level that a program of `version` understands, as far as this program knows. A later version
     /// understands everything that this one does.
@@ -192,6 +196,7 @@ impl FeatureLevel {
             (0, 3) => Self::THIRD,
             (0, 4) => Self::FOURTH,
             (0, 5) => Self::FIFTH,
+            (0, 6) => Self::SIXTH,
             _ => Self::NEWEST,
         }
     }
@@ -227,8 +232,9 @@ mod tests {
             ("0.3.0", FeatureLevel(3)),
             ("0.4.0", FeatureLevel(4)),
             ("0.5.0", FeatureLevel(5)),
-            ("0.10.3-rc.1", FeatureLevel(6)),
-            ("1.0.0", FeatureLevel(6)),
+            ("0.6.0", FeatureLevel(6)),
+            ("0.10.3-rc.1", FeatureLevel(7)),
+            ("1.0.0", FeatureLevel(7)),
         ] {
             assert_eq!(FeatureLevel::of_version(version), level, "{version}");
         }

@@ -1,6 +1,6 @@
 //! Clusters below feature level 5: version 0.5 runs one on the recorded data directory of 0.2.
 
-use super::{LIMIT, LOG, earlier, upgrade_at};
+use super::{LIMIT, LOG, fifth, upgrade_at};
 use cluster_tests::process::{Node, NodeOptions, NodeSite, free_ports, wait_until};
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use larder_base::topology::HostPort;
@@ -94,7 +94,7 @@ fn register_fourth_version(at: &Node, name: u8) -> String {
 
 #[test]
 fn no_node_joins_a_running_cluster_until_its_upgrade_is_finished() {
-    let Some(earlier) = earlier() else { return };
+    let Some(earlier) = fifth() else { return };
     let directory = tempfile::tempdir().unwrap();
     let [first, _second, mut third] = at_fourth_level(directory.path(), &earlier);
     let mut new = Node::start("node-4", directory.path(), options(Some(&first), NodeSite::default()));
@@ -118,7 +118,7 @@ fn no_node_joins_a_running_cluster_until_its_upgrade_is_finished() {
 
 #[test]
 fn after_a_full_stop_the_level_rises_without_absent_members() {
-    let Some(earlier) = earlier() else { return };
+    let Some(earlier) = fifth() else { return };
     for has_fourth_version in [false, true] {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes = at_fourth_level(directory.path(), &earlier);

@@ -1,7 +1,7 @@
 //! Files that the last release has left in the middle of a migration.
 
 use super::low_level::{at_fourth_level, restart};
-use super::{LIMIT, LOG, earlier, restart_all};
+use super::{LIMIT, LOG, earlier, fifth, restart_all};
 use cluster_tests::process::{Cluster, Node, NodeSite, Value, wait_until};
 use rustix::process::Signal;
 
@@ -52,7 +52,7 @@ fn files_open_after_a_crash_in_the_middle_of_a_migration() {
 /// At this level, keys migrate with the log entries of version 0.4.
 #[test]
 fn they_also_open_at_the_fourth_level() {
-    let Some(earlier) = earlier() else { return };
+    let Some(earlier) = fifth() else { return };
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = at_fourth_level(directory.path(), &earlier);
     nodes[0].wait_reply("LARDER KEYS SPREAD", "OK");
