@@ -1,5 +1,7 @@
 //! The data directories and backups that released versions wrote, in `server/tests/released`, open whole.
 
+mod clusters;
+
 use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, Value, free_ports, run_larder};
 use serde_json::Value as Json;
 use std::fs;
@@ -14,16 +16,25 @@ fn released(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released").join(path)
 }
 
+/// Gives a write-ahead log this machine's boot id. One of an earlier boot may have lost its end, and tagged keys do not
+/// survive that.
+fn adopt_boot(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    if bytes.starts_with(b"LARDLOG") {
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap().trim().replace('-', "");
+        bytes[9..25].copy_from_slice(&u128::from_str_radix(&boot_id, 16).unwrap().to_be_bytes());
+        fs::write(file, bytes).unwrap();
+    }
+}
+
 /// Starts a node on a copy of a version's files, as if its process had been killed on this machine.
 fn start_on(version: &str, directory: &Path, flags: &[&str]) -> Node {
     for file in fs::read_dir(released(version)).unwrap().map(Result::unwrap) {
-        let mut bytes = fs::read(file.path()).unwrap();
-        // A write-ahead log of an earlier boot may have lost its end, and tagged keys do not survive that.
-        if bytes.starts_with(b"LARDLOG") {
-            let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap().trim().replace('-', "");
-            bytes[9..25].copy_from_slice(&u128::from_str_radix(&boot_id, 16).unwrap().to_be_bytes());
+        if file.path().is_file() {
+            let copy = directory.join(file.file_name());
+            fs::write(&copy, fs::read(file.path()).unwrap()).unwrap();
+            adopt_boot(&copy);
         }
-        fs::write(directory.join(file.file_name()), bytes).unwrap();
     }
     let place = NodeSite { data: Some(directory.to_owned()), ..NodeSite::default() };
     let flags = [&["--persist", "log"], flags].concat().into_iter().map(str::to_owned).collect();
@@ -154,6 +165,11 @@ fn a_backup_of_version_0_4_is_restored() {
 #[test]
 fn a_backup_of_version_0_5_is_restored() {
     restore_backup("0.5.0");
+}
+
+#[test]
+fn a_backup_of_version_0_6_is_restored() {
+    restore_backup("0.6.0");
 }
 
 /// `backup-replies.txt` has what that version answered after it had restored the backup.

@@ -24,7 +24,9 @@ pub fn at_fourth_level(directory: &Path, earlier: &Path) -> [Node; 3] {
         (Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released"), directory.join("data"));
     fs::create_dir(&data).unwrap();
     for file in fs::read_dir(released.join("0.2.0")).unwrap().map(Result::unwrap) {
-        fs::copy(file.path(), data.join(file.file_name())).unwrap();
+        if file.path().is_file() {
+            fs::copy(file.path(), data.join(file.file_name())).unwrap();
+        }
     }
     let site = |data: Option<PathBuf>| NodeSite { program: Some(earlier.to_owned()), data, ..NodeSite::default() };
     let mut first = Node::start("node-1", directory, options(None, site(Some(data))));
