@@ -56,7 +56,7 @@ impl Cluster {
             has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
             operator::relieve_pinned_item(self);
             let reason = self.unsettled_reason().or_else(|| self.unfinished_migration()).or_else(|| self.late_fault());
-            let Some(reason) = reason else { return Ok(()) };
+            let Some(reason) = reason.or_else(|| self.abandoned_learner()) else { return Ok(()) };
             if self.network.judge.is_broken() {
                 return Ok(());
             }
@@ -150,6 +150,14 @@ impl Cluster {
         let is_full = |index: usize| self.disk(index).is_some_and(|disk| disk.counts_as_full());
         let (_, no) = self.running().into_iter().find(|(index, _)| is_full(*index))?;
         Some(format!("the disk of node {no} is full"))
+    }
+
+    fn abandoned_learner(&self) -> Option<String> {
+        let groups = self.network.nodes().into_iter().flat_map(|node| node.member.replicas.groups());
+        groups.filter(|group| group.leads()).find_map(|group| {
+            let learner = group.learners().pop_first()?;
+            Some(format!("partition {} keeps the learner {learner:?}", group.partition().id()))
+        })
     }
 
     fn unfinished_migration(&self) -> Option<String> {

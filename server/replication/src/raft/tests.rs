@@ -248,6 +248,35 @@ async fn writes_do_not_wait_for_the_resync_of_a_leader() {
 }
 
 #[tokio::test]
+async fn leadership_does_not_go_to_a_replica_that_resyncs() {
+    let wire = Arc::new(Wire::default());
+    let groups = three_replicas(&wire).await;
+    let leader = write(&groups, "before", "1").await;
+    let stale = groups.iter().find(|group| !Arc::ptr_eq(group, &leader)).unwrap();
+    until(|| value(stale.partition(), "before")).await;
+    stale.partition().lock().lose_track();
+    write(&groups, "during", "2").await;
+    until(|| stale.is_resyncing().then_some(())).await;
+    // Its answer to this entry is from after the resync has begun.
+    let leader = write(&groups, "during", "3").await;
+    let written = leader.partition().last_applied().map(|id| id.index);
+    let may_be_chosen = |one: &ReplicaProgress| one.replica == stale.replica() && one.matched >= written;
+    let refusal = loop {
+        until(|| leader.progress().iter().any(may_be_chosen).then_some(())).await;
+        match leader.transfer(stale.replica()).await.expect_err("no transfer").to_string() {
+            reason if reason.ends_with("does not answer now") => tokio::task::yield_now().await,
+            reason => break reason,
+        }
+    };
+    assert!(refusal.ends_with("is resyncing"), "{refusal}");
+    while !stale.leads() {
+        stale.run_housekeeping().await;
+        _ = write(&groups, "after", "4").await.transfer(stale.replica()).await;
+    }
+    futures::future::join_all(groups.iter().map(|group| group.stop())).await;
+}
+
+#[tokio::test]
 async fn a_new_leader_is_announced_at_once() {
     let wire = Arc::new(Wire::default());
     let partition = partition(Role::Solo);
@@ -429,6 +458,29 @@ async fn a_change_that_was_called_off_does_not_happen() {
     let second = start(&wire, replica(2, 2), partition(Role::Absent), Start::Empty).await;
     change_voters(&first, &BTreeSet::from([replica(1, 1), replica(2, 2)])).await;
     write(&[Arc::clone(&first)], "after", "1").await;
+    first.stop().await;
+    second.stop().await;
+}
+
+/// No order follows a change that has failed, if the metadata group no longer wants it.
+#[tokio::test]
+async fn the_silent_learner_of_a_failed_change_is_removed() {
+    let wire = Arc::new(Wire::default());
+    let first = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
+    let second = start(&wire, replica(2, 1), partition(Role::Absent), Start::Empty).await;
+    let (settled, _) = until(|| first.settled()).await;
+    let target = BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)));
+    let change = first.change_voters((settled.leader_id.term, settled.index), &target, false, Duration::ZERO);
+    assert_eq!(change.await, Err(MembershipError::Behind));
+    until(|| (first.learners().len() == 2).then_some(())).await;
+    let removal = async {
+        while first.learners().len() == 2 {
+            first.run_housekeeping().await;
+            tokio::time::sleep(Duration::from_millis(25)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), removal).await.expect("a learner is removed");
+    assert_eq!(first.learners(), [replica(2, 1)].into(), "the one that answers may still be receiving a snapshot");
     first.stop().await;
     second.stop().await;
 }

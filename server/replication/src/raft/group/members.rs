@@ -1,7 +1,7 @@
 //! Group membership: the replicas, their progress, membership changes and leadership transfers.
 
-use super::Group;
 use super::discard::lacks_items;
+use super::{Group, learners};
 use crate::partition::entry::LogId;
 use crate::persistence_hooks::durable_quorum;
 use larder_base::ids::{NodeNo, ReplicaId};
@@ -59,6 +59,15 @@ impl<RT: AsyncRuntime> Group<RT> {
         (membership.voter_ids().map(ReplicaId::unpack).collect(), changing)
     }
 
+    /// The members that do not vote.
+    pub fn learners(&self) -> BTreeSet<ReplicaId> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let is_learner = |id: &u64| !membership.joint_config().iter().any(|voters| voters.contains(id));
+        membership.ids().filter(is_learner).map(ReplicaId::unpack).collect()
+    }
+
     /// What the leader knows of each member; empty where this replica does not lead.
     pub fn progress(&self) -> Vec<ReplicaProgress> {
         let metrics = self.raft.metrics();
@@ -104,6 +113,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         timeout: Duration,
     ) -> Result<(), MembershipError> {
         let turn = self.reshapes.fetch_add(1, Ordering::AcqRel) + 1;
+        learners::keep(self);
         let other = |error: &dyn std::fmt::Display| MembershipError::Other(error.to_string());
         if !self.leads() {
             return Err(MembershipError::NotLeader);
@@ -145,8 +155,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let membership_id = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
         let precondition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
         // Changes that were given up have left their learners behind.
-        let is_stale = |replica: &ReplicaId| !voters.contains(replica) && !target.contains(replica);
-        let stale = self.others().into_iter().filter(is_stale).map(ReplicaId::pack).collect();
+        let stale = self.learners().difference(target).map(|replica| replica.pack()).collect();
         let changes =
             ChangeMembers::Batch(vec![ChangeMembers::RemoveNodes(stale), ChangeMembers::ReplaceAllVoters(ids)]);
         self.raft.change_membership_if(changes, false, [precondition]).await.map_err(|error| other(&error))?;
@@ -165,6 +174,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let mut last_progress = begun;
         let mut metrics = self.raft.data_metrics();
         loop {
+            learners::keep(self);
             {
                 let now = metrics.borrow_and_update();
                 let last = now.last_log.map_or(0, |id| id.index);
@@ -191,11 +201,26 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
     }
 
+    /// Records what a follower has said in an acknowledgement.
+    pub(in crate::raft) fn note_resyncing(&self, follower: ReplicaId, is_resyncing: bool) {
+        let mut resyncing = self.resyncing.lock();
+        if is_resyncing {
+            resyncing.insert(follower);
+        } else {
+            resyncing.remove(&follower);
+        }
+    }
+
+    /// Whether a follower has last said that it resyncs. Its log is current, but it could serve nothing as the leader.
+    fn resyncs(&self, follower: ReplicaId) -> bool {
+        self.resyncing.lock().contains(&follower)
+    }
+
     fn best_follower(&self, among: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
         let usable = |one: &ReplicaProgress| {
             one.replica != self.me && among.contains(&one.replica) && self.is_responsive_and_current(one.replica)
         };
-        let candidates = self.progress().into_iter().filter(usable);
+        let candidates = self.progress().into_iter().filter(usable).filter(|one| !self.resyncs(one.replica));
         let rank = |one: &ReplicaProgress| {
             (lacks_items(self, one.replica), self.host.avoided.contains(one.replica.node), one.behind)
         };
@@ -214,6 +239,9 @@ impl<RT: AsyncRuntime> Group<RT> {
         // that has responded just now.
         if !self.is_responsive_and_current(to) {
             return Err(MembershipError::Other(format!("node {} does not answer now", to.node)));
+        }
+        if self.resyncs(to) {
+            return Err(MembershipError::Other(format!("node {} is resyncing", to.node)));
         }
         // There is no lease here from before the transfer is requested until the term changes, since the target may be
         // elected at once.
@@ -251,10 +279,13 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// `None` if the replica has not acknowledged this leader at all, as just after an election.
     pub(super) fn is_acknowledgement_recent(&self, replica: ReplicaId) -> Option<bool> {
-        let recent = Duration::from_millis(3 * self.host.timing.heartbeat_ms);
+        Some(self.acknowledgement_age(replica)? < Duration::from_millis(3 * self.host.timing.heartbeat_ms))
+    }
+
+    pub(super) fn acknowledgement_age(&self, replica: ReplicaId) -> Option<Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        Some(metrics.heartbeat.as_ref()?.get(&replica.pack()).copied().flatten()?.elapsed() < recent)
+        Some(metrics.heartbeat.as_ref()?.get(&replica.pack()).copied().flatten()?.elapsed())
     }
 
     /// Whether a follower has acknowledged recently and lacks few entries.

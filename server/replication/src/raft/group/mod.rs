@@ -10,6 +10,7 @@
 mod compaction;
 pub(super) mod discard;
 pub(super) mod held_acks;
+mod learners;
 mod members;
 mod quarantine;
 mod read_grants;
@@ -135,6 +136,10 @@ pub struct Group<RT: AsyncRuntime> {
     cut_off_checks: AtomicU32,
     /// Number of membership changes that were ordered. A later one replaces one that still waits.
     reshapes: AtomicU64,
+    /// The boot time at which this replica last had no silent learner, or worked on a change of its voters.
+    learners_kept_ns: AtomicU64,
+    /// The followers whose last answer to this replica said that they resync.
+    resyncing: Mutex<BTreeSet<ReplicaId>>,
     /// Whether a slice of access times is in flight to the followers.
     is_sending_accesses: AtomicBool,
     machine: Weak<()>,
@@ -370,6 +375,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             *self.partition.footprint.followers.lock() = followers.iter().map(|replica| replica.node).collect();
         }
         self.log.record_commit();
+        learners::remove_abandoned(self);
         if self.host.lacks_disk_space(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
             self.hand_over_avoiding(&self.host.full_disks.nodes()).await;
         }
@@ -470,7 +476,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(())
     }
 
-    /// Appends a leader's entries, and reports this node's memory, disk space and WAL gap with the acknowledgement.
+    /// Appends a leader's entries. The acknowledgement reports this node's memory, disk and WAL gap, and a resync.
     async fn receive_entries(
         &self,
         from: ReplicaId,
@@ -509,6 +515,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer.put_bytes(0, UNUSED_REPLY_BYTES[1]);
         MemoryReport::write(self.host.budget.report_to(from.node, (self.host.env.boot_ns)()).as_ref(), answer);
         answer.put_u8(durable_quorum::is_unsaved(self, false).into());
+        answer.put_u8(self.is_resyncing().into());
         Ok(())
     }
 

@@ -78,6 +78,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             failed: AtomicBool::new(false),
             cut_off_checks: AtomicU32::new(0),
             reshapes: AtomicU64::new(0),
+            learners_kept_ns: AtomicU64::new(0),
+            resyncing: Mutex::default(),
             is_sending_accesses: AtomicBool::new(false),
             machine: life,
             resync,

@@ -358,6 +358,8 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             let response = answer.append_response().map_err(unreachable)?;
             self.note_resources(&mut answer).map_err(unreachable)?;
             let has_gap = answer.u8().map_err(unreachable)? != 0;
+            // Version 0.6 ends its answer before this byte.
+            group.note_resyncing(self.address.to, answer.u8().is_ok_and(|byte| byte != 0));
             let acked = range.last.filter(|_| response == AppendResponse::Success).map_or(0, |id| id.index);
             let is_spare = group.record_answer(leader, self.address.to, acked);
             if range.prev != range.last {
