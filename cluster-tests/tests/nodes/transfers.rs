@@ -230,8 +230,7 @@ fn a_crash_of_all_nodes_with_a_write_ahead_log_tears_no_transaction() {
             // The log continues from a checkpoint with locks. At first it also saves the replicas that have moved.
             wait_until("SAVE succeeds", LIMIT, || (cluster[0].ask("SAVE").text() == "OK").then_some(()).ok_or("no"));
             transfers.progress();
-            (0..nodes).for_each(|node| cluster[node].signal(Signal::KILL));
-            (0..nodes).for_each(|node| cluster[node].kill());
+            kill_all(&mut cluster);
             drop(transfers);
             restart(&mut cluster, &format!("{nodes} nodes, round {round}"));
         }
@@ -267,11 +266,64 @@ fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
             let counts = coordinated(&cluster);
             counts.iter().all(|count| count.is_some() && *count == counts[0]).then_some(()).ok_or(format!("{counts:?}"))
         });
-        (0..nodes).for_each(|node| cluster[node].signal(Signal::KILL));
-        (0..nodes).for_each(|node| cluster[node].kill());
+        kill_all(&mut cluster);
         drop(transfers);
         restart(&mut cluster, &format!("{nodes} nodes"));
     }
+}
+
+/// Waits until each of the first `nodes` has written a coordinated checkpoint after `change`, and none is writing.
+fn follow_up(cluster: &mut Cluster, nodes: usize, change: impl FnOnce(&mut Cluster)) {
+    let count = |cluster: &Cluster, node: usize| cluster[node].log().matches("coordinated=true").count();
+    let before = Vec::from_iter((0..nodes).map(|node| count(cluster, node)));
+    change(cluster);
+    wait_until("a coordinated checkpoint follows", LIMIT * 2, || {
+        let counts = coordinated(cluster);
+        let has_followed = (0..nodes).all(|node| counts[node] > Some(before[node]));
+        let is_idle = |node: usize| cluster[node].say("INFO persistence").contains("rdb_bgsave_in_progress:0");
+        (has_followed && (0..nodes).all(is_idle)).then_some(()).ok_or(format!("{counts:?} after {before:?}"))
+    });
+}
+
+fn kill_all(cluster: &mut Cluster) {
+    (0..cluster.len()).for_each(|node| cluster[node].signal(Signal::KILL));
+    (0..cluster.len()).for_each(|node| cluster[node].kill());
+}
+
+/// The node that restarts has coordinated all transactions.
+#[test]
+fn a_crash_of_all_nodes_after_the_restart_of_one_tears_no_transaction() {
+    let mut cluster = Cluster::start(4, &[&SHARDED[..], &["--save", "3600 1"]].concat());
+    let transfers = Transfers::start(&[cluster[3].address()]);
+    assert_eq!(cluster[3].ask("SAVE").text(), "OK");
+    transfers.progress();
+    drop(transfers);
+    follow_up(&mut cluster, 3, |cluster| _ = cluster[3].stop(LIMIT));
+    let transfers = Transfers::start(&cluster.addresses());
+    follow_up(&mut cluster, 4, |cluster| {
+        cluster[3].start_again();
+        cluster.wait_ready();
+    });
+    transfers.progress();
+    kill_all(&mut cluster);
+    drop(transfers);
+    restart(&mut cluster, "after a restart");
+}
+
+/// Without save points, no coordinated checkpoint follows that of one node.
+#[test]
+fn status_reports_a_crash_after_an_uncoordinated_checkpoint() {
+    let mut cluster = Cluster::start(3, &[&SHARDED[..], &["--save", ""]].concat());
+    let _transfers = Transfers::start(&cluster.addresses());
+    assert_eq!(cluster[0].ask("SAVE").text(), "OK");
+    assert_eq!(cluster[1].connect_to_cluster_port().unwrap().say("SAVE"), "OK");
+    kill_all(&mut cluster);
+    (0..3).for_each(|node| cluster[node].start_again());
+    cluster.wait_ready();
+    let warns = || cluster[2].say("LARDER STATUS").contains("may have survived in part");
+    assert!(warns() && cluster[2].status()["may_have_partial_transactions"] == true);
+    assert_eq!(cluster[2].say("LARDER ACKNOWLEDGE"), "OK");
+    assert!(!warns() && cluster[2].status()["may_have_partial_transactions"].is_null());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use super::command::{Applied, MetadataCommand, MetadataCommand as C, MetadataResponse, Refused};
 use super::credentials::{FilesUpdate, Origin};
-use super::state::{Cluster, ClusterId, MembershipId, MetadataState, PartitionRecord, Settings, quorum};
+use super::state::{Cluster, ClusterId, MembershipId, MetadataState, PartitionRecord, Progress, Settings, quorum};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
@@ -63,14 +63,14 @@ impl MetadataState {
                 starts,
                 lossy,
                 sound_progress,
+                may_tear,
             } => {
                 self.check_evidence(saved, &starts)?;
                 let holders = self.holders(partition, saved && !lossy);
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
                 let loss_possible = may_lack && !saved || lossy;
-                self.partitions[usize::from(partition)].note_start(loss_possible, holders, sound_progress);
-                Ok(self.note_generation(partition, generation, loss_possible))
+                Ok(self.note_start(partition, loss_possible, may_tear, holders, sound_progress))
             }
             C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),
             C::Stopped { node } => self.note_stopped(node),
@@ -106,10 +106,21 @@ impl MetadataState {
         self.check_starts(starts)
     }
 
-    /// Records that a new generation has to drop its tagged items, if it may have lost invalidations.
-    fn note_generation(&mut self, partition: u16, generation: u32, loss_possible: bool) -> Applied {
+    /// Records how a partition's new generation begins. After a possible loss it has to drop its tagged items, since it
+    /// may lack invalidations.
+    fn note_start(
+        &mut self,
+        partition: u16,
+        loss_possible: bool,
+        may_tear: bool,
+        holders: Option<Vec<NodeNo>>,
+        sound_progress: Option<Progress>,
+    ) -> Applied {
+        let record = &mut self.partitions[usize::from(partition)];
+        record.note_start(loss_possible, holders, sound_progress);
+        self.may_have_partial_transactions |= loss_possible && may_tear;
         if loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS {
-            self.partitions[usize::from(partition)].last_loss = Some(generation);
+            record.last_loss = Some(record.generation);
         }
         Applied::GenerationStarted { loss_possible }
     }
@@ -199,10 +210,12 @@ impl MetadataState {
         if membership <= record.membership {
             return Err(stale_membership(membership, record.membership));
         }
-        record.note_first_voters(&voters);
+        let is_lost = record.note_first_voters(&voters);
         record.voters = voters;
         record.membership = membership;
         record.planned = None;
+        self.may_have_partial_transactions |=
+            is_lost && !self.is_single_partition() && self.level >= FeatureLevel::PARTIAL_TRANSACTIONS;
         self.epoch += u64::from(!planted(Bug::EpochStandsStill));
         Ok(Applied::Done)
     }

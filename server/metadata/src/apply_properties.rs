@@ -40,6 +40,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     starts: Vec::new(),
                     lossy: false,
                     sound_progress: None,
+                    may_tear: false,
                 }
             }),
         (0..5_u32, 0..4_u32)

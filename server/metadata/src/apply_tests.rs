@@ -83,6 +83,7 @@ fn sealed_generation(
         starts: Vec::new(),
         lossy: false,
         sound_progress: None,
+        may_tear: false,
     })
 }
 
@@ -340,6 +341,7 @@ fn planned_voters_may_have_taken_over() {
         starts: Vec::new(),
         lossy: false,
         sound_progress: None,
+        may_tear: false,
     };
     assert_eq!(earlier.apply(asked), Ok(Applied::GenerationStarted { loss_possible: true }), "as earlier versions did");
     let one = sealed_generation(&mut state, 2, survivor, &[replica(3, 1)]);
@@ -387,6 +389,7 @@ fn replicas_that_could_decide_nothing_need_not_be_waited_for() {
             starts: Vec::new(),
             lossy: false,
             sound_progress: None,
+            may_tear: false,
         })
     };
     let mut state = running(3);
@@ -443,6 +446,7 @@ fn a_clean_shutdown_loses_nothing() {
             starts: Vec::new(),
             lossy: false,
             sound_progress: None,
+            may_tear: false,
         });
         assert_eq!(begun, Ok(Applied::GenerationStarted { loss_possible: !saved }));
         assert_eq!(state.partitions[0].losses, losses);
@@ -465,6 +469,7 @@ fn a_generation_of_an_earlier_versions_log_is_read() {
         starts: Vec::new(),
         lossy: false,
         sound_progress: None,
+        may_tear: false,
     };
     assert_eq!(read, meant);
 }

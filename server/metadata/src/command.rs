@@ -108,6 +108,9 @@ pub enum MetadataCommand {
         /// See [`PartitionRecord::sound_progress`](crate::PartitionRecord::sound_progress).
         #[serde(default, skip_serializing_if = "Option::is_none")]
         sound_progress: Option<Progress>,
+        /// Whether a loss in this partition may leave parts of distributed transactions.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        may_tear: bool,
     },
     /// Asks for the stop permit: a node wants to stop.
     AcquireStop {
@@ -358,6 +361,7 @@ impl MetadataCommand {
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,
             Self::RenewReplicas { lost, .. } if !lost.is_empty() => FeatureLevel::RESUMED_REPLICAS,
+            Self::StartGeneration { may_tear: true, .. } => FeatureLevel::PARTIAL_TRANSACTIONS,
             Self::StartGeneration { sound_progress: Some(_), .. } => FeatureLevel::SOUND_GENERATIONS,
             Self::StartGeneration { starts, lossy, .. } if !starts.is_empty() || *lossy => {
                 FeatureLevel::RESUMED_REPLICAS

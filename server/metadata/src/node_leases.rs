@@ -174,6 +174,7 @@ mod tests {
             starts: Vec::new(),
             lossy: false,
             sound_progress: None,
+            may_tear: false,
         };
         let commands = (1..=3).map(|name| Command::RegisterNode(registration(name, 1))).chain([
             Command::RaiseLevel { to: FeatureLevel::NEWEST },

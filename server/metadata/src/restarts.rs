@@ -84,6 +84,7 @@ impl MetadataState {
     pub(super) fn acknowledge_losses(&mut self, count: u64) -> MetadataResponse {
         self.require(FeatureLevel::ACKNOWLEDGED_LOSSES)?;
         self.acknowledged_losses = self.acknowledged_losses.max(count.min(self.losses()));
+        self.may_have_partial_transactions &= self.unacknowledged_losses() > 0;
         Ok(Applied::Done)
     }
 
@@ -202,6 +203,7 @@ mod tests {
             starts,
             lossy: false,
             sound_progress: None,
+            may_tear: false,
         };
         assert!(state.apply(begin(vec![replica(1, 1)])).is_err());
         assert_eq!(state.apply(begin(vec![replica(3, 1)])), Ok(Applied::GenerationStarted { loss_possible: true }));

@@ -73,6 +73,9 @@ pub struct MetadataState {
     /// How many of the [losses](MetadataState::losses) an operator knows of.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub acknowledged_losses: u64,
+    /// Whether the other losses may have left parts of distributed transactions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_have_partial_transactions: bool,
     /// The masters and replicas that cluster clients see.
     #[serde(default, skip_serializing_if = "Shards::is_default")]
     pub shards: Shards,
@@ -249,14 +252,16 @@ impl PartitionRecord {
         self.holders = holders;
     }
 
-    /// Lets the generation begin empty if it does not begin at one of its holders.
-    pub(super) fn note_first_voters(&mut self, voters: &[ReplicaId]) {
+    /// Lets the generation begin empty if it does not begin at one of its holders, and returns whether it does so.
+    pub(super) fn note_first_voters(&mut self, voters: &[ReplicaId]) -> bool {
         self.sound_progress = None;
         let holders = std::mem::take(&mut self.holders);
-        if !holders.is_empty() && !voters.iter().any(|voter| holders.contains(&voter.node)) {
+        let is_lost = !holders.is_empty() && !voters.iter().any(|voter| holders.contains(&voter.node));
+        if is_lost {
             self.losses += 1;
             self.emptied = Some(self.generation);
         }
+        is_lost
     }
 
     /// All replicas that may vote in this generation.

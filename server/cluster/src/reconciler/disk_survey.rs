@@ -273,6 +273,14 @@ impl DiskSurvey {
         nodes.find(|no| may_lack && is_member(state, *no) && !is_here(node, *no))
     }
 
+    /// Whether all partitions continue from one consistent cut, or all from nothing. A loss then leaves each
+    /// distributed transaction whole.
+    pub(crate) fn is_one_cut<N: ReconcilerNode>(&self, node: &N, state: &MetadataState) -> bool {
+        let cut_of = |partition| self.latest(partition).map(|offer| offer.position.cut);
+        let is_alike = |(partition, record)| needs_disks(node, state, record) && cut_of(partition) == cut_of(0);
+        cut_of(0) != Some(None) && (0..).zip(&state.partitions).all(is_alike)
+    }
+
     /// Whether all required nodes have answered.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete

@@ -14,6 +14,7 @@ use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
@@ -81,6 +82,7 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
         starts,
         lossy: loses_entries,
         sound_progress,
+        may_tear: may_tear(&**node, state, disks, survivor),
     };
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
@@ -96,6 +98,19 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
     }
     log_new_generation(partition, generation, survivor, applied == Applied::GenerationStarted { loss_possible: true });
     Ok(false)
+}
+
+/// Whether to record that a loss in a generation which begins now may leave parts of distributed transactions.
+fn may_tear<N: ReconcilerNode>(
+    node: &N,
+    state: &MetadataState,
+    disks: &DiskSurvey,
+    survivor: Option<ReplicaId>,
+) -> bool {
+    // The partitions of a single node share one WAL, so they lose the same writes.
+    let has_one_log = state.is_single_partition() || state.nodes.len() == 1 && node.has_wal();
+    let is_one_cut = survivor.is_none() && disks.is_one_cut(node, state);
+    state.level >= FeatureLevel::PARTIAL_TRANSACTIONS && !has_one_log && !is_one_cut
 }
 
 /// What the live replicas of a partition have reported.

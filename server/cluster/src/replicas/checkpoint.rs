@@ -66,7 +66,7 @@ pub struct WrittenCheckpoint {
 /// A replica whose snapshot reader is open.
 pub(crate) struct OpenReplica {
     pub id: PartitionId,
-    position: Position,
+    pub position: Position,
     raft: Option<RaftState>,
     reader: SnapshotReader,
 }
@@ -268,7 +268,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 Ok(readers) => {
                     let each = all.iter().zip(begun).zip(readers);
                     let opened = each.map(|((it, begun), reader)| self.describe(it.id(), begun, reader, urgency));
-                    return Ok(opened.flatten().collect());
+                    return Ok(self.name_cut(opened.flatten().collect(), self.host.env.unix_ms()));
                 }
                 Err(CheckpointObstacle::Busy) => {
                     if all.iter().filter(|partition| waits_for_backup(partition, urgency)).count() > 0 {

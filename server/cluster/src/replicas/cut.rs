@@ -6,10 +6,12 @@ use super::checkpoint::OpenReplica;
 use super::manager::ReplicaManager;
 use crate::disks::CheckpointUrgency;
 use futures::future::{BoxFuture, join_all};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_keyspace::transactions::TransactionId;
 use larder_replication::persistence_hooks::checkpoint_reader::CheckpointObstacle;
 use openraft::AsyncRuntime;
+use siphasher::sip::SipHasher13;
 use std::time::Duration;
 
 /// How long a replica may take to reach the barrier. All distributed transactions wait meanwhile.
@@ -33,7 +35,16 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
         let each = (0..self.cells().len() as u16).map(|id| self.open_at_barrier(PartitionId(id), barrier));
         let opened = self.host.env.timeout(OPEN_TIMEOUT, join_all(each)).await?;
-        Some(Cut { replicas: opened.into_iter().flatten().collect() })
+        let name = SipHasher13::new().hash(&barrier.to_bytes());
+        Some(Cut { replicas: self.name_cut(opened.into_iter().flatten().collect(), name) })
+    }
+
+    /// Marks replicas as those of one cut. Version 0.6 would drop the mark from the sections that it releases.
+    pub(super) fn name_cut(&self, mut replicas: Vec<OpenReplica>, name: u64) -> Vec<OpenReplica> {
+        if self.routes.metadata().is_some_and(|it| it.state().level >= FeatureLevel::PARTIAL_TRANSACTIONS) {
+            replicas.iter_mut().for_each(|replica| replica.position.cut = Some(name));
+        }
+        replicas
     }
 
     /// `None` if the replica is not in memory.

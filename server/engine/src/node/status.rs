@@ -58,6 +58,8 @@ pub struct ClusterStatus {
     pub settings: SettingsStatus,
     /// Possible losses of writes that no operator has acknowledged.
     pub losses: u64,
+    /// Whether these may have left parts of distributed transactions.
+    pub may_have_partial_transactions: bool,
     /// `None` with a write-ahead log, and while a node does not report its checkpoint.
     pub recovery_point: Option<RecoveryPoint>,
     pub untouched: Option<Untouched>,

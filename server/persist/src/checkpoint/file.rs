@@ -58,6 +58,9 @@ pub struct Position {
     /// Whether the replica was quarantined, so that it may lack a write whose entry it has applied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_quarantined: bool,
+    /// Names the consistent cut that it belongs to, if any: a checkpoint barrier, or an instant of a single node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut: Option<u64>,
 }
 
 impl Position {

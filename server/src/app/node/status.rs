@@ -180,12 +180,10 @@ impl Node {
         let loads = stats.iter().map(|(no, stats)| (no.0, stats.load())).collect();
         let ids = (0..state.partitions.len() as u16).map(PartitionId);
         let partition_bytes = ids.map(|id| partition_bytes(&stats, id)).collect();
-        let lacks_majority = |record: &PartitionRecord| {
-            let works = |replica: &&ReplicaId| is_reached(replica.node) && !state.is_dead(record, **replica);
-            record.voters.iter().filter(works).count() <= record.voters.len() / 2
-        };
         let is_down = |id| self.cluster.routes().is_down(PartitionId(id));
-        let stalled = (0..).zip(&state.partitions).filter(|(id, record)| lacks_majority(record) || is_down(*id));
+        let stalled = (0..)
+            .zip(&state.partitions)
+            .filter(|(id, record)| lacks_majority(&state, record, is_reached) || is_down(*id));
         let stalled =
             stalled.map(|(id, record)| (id, record.replicas().map(|replica| replica.node.0).collect())).collect();
         let members = state.nodes.keys();
@@ -232,9 +230,19 @@ impl Node {
             settings,
             untouched: crate::app::untouched::evidence(self),
             losses: state.unacknowledged_losses(),
+            may_have_partial_transactions: state.may_have_partial_transactions,
             recovery_point: recovery_point.filter(|_| self.cluster.replicas().wal().is_none()),
         }
     }
+}
+
+fn lacks_majority(
+    state: &larder_metadata::MetadataState,
+    record: &PartitionRecord,
+    is_reached: impl Fn(NodeNo) -> bool,
+) -> bool {
+    let works = |replica: &&ReplicaId| is_reached(replica.node) && !state.is_dead(record, **replica);
+    record.voters.iter().filter(works).count() <= record.voters.len() / 2
 }
 
 /// Whether a restarted member has yet to resume its replicas from its disk, or to replace a voter that it has lost.

@@ -6,7 +6,8 @@
 //!                    sets the barrier --Open---> opens its cut
 //!                           lifts it --Write--> writes the checkpoint
 //! ```
-//! If that fails, a node saves its replicas one by one: a checkpoint that may be torn is better than none.
+//! If that fails, a node saves its replicas one by one: a checkpoint that may be torn is better than none. A
+//! [follow-up](super::follow_up) then tries again.
 
 use super::{Checkpointer, Coverage, IN_PROGRESS, PEER_COMPLETE_TIMEOUT, PEER_START_TIMEOUT};
 use crate::disks::CheckpointUrgency;
@@ -16,6 +17,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
+use larder_engine::internal::transaction::has_applied_writes;
 use larder_engine::node::CheckpointRequest;
 use larder_keyspace::transactions::TransactionId;
 use std::sync::Arc;
@@ -51,7 +53,7 @@ impl super::State {
 }
 
 /// The result of preparing a coordinated checkpoint.
-enum Coordination {
+pub(super) enum Coordination {
     /// The nodes have their cuts at this barrier.
     Prepared(TransactionId),
     /// No distributed transaction can be torn, or a write-ahead log protects them.
@@ -76,8 +78,7 @@ impl Checkpointer {
         if now_ms.abs_diff(postponed_ms) < POSTPONEMENT_MS || has_failed && now_ms.abs_diff(tried_ms) < RETRY_MS {
             return false;
         }
-        let earlier = self.nodes().into_iter().filter(|no| *no < self.cluster.no()).count();
-        tokio::time::sleep(STAGGER * earlier as u32).await;
+        self.let_earlier_nodes_go_first().await;
         if is_served() {
             return false;
         }
@@ -94,6 +95,11 @@ impl Checkpointer {
         };
         self.state.lock().postponed = (postponements + 1, clock::unix_ms());
         postponements >= postponements_max
+    }
+
+    pub(super) async fn let_earlier_nodes_go_first(&self) {
+        let earlier = self.nodes().into_iter().filter(|no| *no < self.cluster.no()).count();
+        tokio::time::sleep(STAGGER * earlier as u32).await;
     }
 
     /// Serves SAVE or BGSAVE as [`Checkpointer::serve`] does. `None` if the nodes have to save on their own.
@@ -138,7 +144,7 @@ impl Checkpointer {
     }
 
     /// Has all nodes that respond open their cuts. If it `is_urgent`, throttled checkpoints give way.
-    async fn coordinate(self: &Arc<Self>, is_urgent: bool) -> Coordination {
+    pub(super) async fn coordinate(self: &Arc<Self>, is_urgent: bool) -> Coordination {
         let nodes = match self.ready_nodes(is_urgent).await {
             Ok(nodes) => nodes,
             Err(obstacle) => return obstacle,
@@ -182,13 +188,18 @@ impl Checkpointer {
     }
 
     /// Whether checkpoints that the nodes write on their own could have parts of transactions.
-    fn may_tear(&self) -> bool {
+    pub(super) fn may_tear(&self) -> bool {
         let cluster = &self.cluster;
         !cluster.is_alone() && !cluster.routes().is_single_partition() && cluster.replicas().wal().is_none()
     }
 
     /// Has all nodes write their cuts. With `wait`, resolves when these are on disk.
-    async fn write_cuts(self: &Arc<Self>, barrier: TransactionId, is_urgent: bool, wait: bool) -> Result<(), String> {
+    pub(super) async fn write_cuts(
+        self: &Arc<Self>,
+        barrier: TransactionId,
+        is_urgent: bool,
+        wait: bool,
+    ) -> Result<(), String> {
         let step = CheckpointStep::Write { barrier: barrier.to_bytes(), is_urgent, wait };
         let replies = self.ask_all(self.nodes(), step, if wait { PEER_COMPLETE_TIMEOUT } else { PEER_START_TIMEOUT });
         replies.await.into_iter().try_for_each(|(no, reply)| self.result_of(no, reply))
@@ -236,9 +247,9 @@ impl Checkpointer {
         ControlReply::CheckpointState {
             is_saving,
             is_busy: self.cluster.routes().partitions().iter().any(|it| it.has_open_reader()),
-            has_transacted: [&self.node_stats.transactions_committed, &self.node_stats.migrated_keys]
-                .iter()
-                .any(|count| count.get() > 0),
+            has_transacted: has_applied_writes()
+                || self.node_stats.transactions_committed.get() > 0
+                || self.node_stats.migrated_keys.get() > 0,
         }
     }
 

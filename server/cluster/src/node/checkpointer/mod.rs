@@ -2,6 +2,7 @@
 //! shutdown.
 
 mod coordination;
+mod follow_up;
 
 use super::ClusterNode;
 use super::startup_load::StartupLoad;
@@ -11,6 +12,7 @@ use crate::replicas::checkpoint::WrittenCheckpoint;
 use crate::replicas::cut::Cut;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use coordination::PendingCut;
+use follow_up::FollowUp;
 use futures::future::join_all;
 use larder_base::clock::{self, UnixMs};
 use larder_base::disk;
@@ -88,6 +90,7 @@ struct State {
     is_scheduled: bool,
     /// How often the current save point was postponed, and when last.
     postponed: (u32, UnixMs),
+    follow_up: FollowUp,
 }
 
 impl Checkpointer {
@@ -97,11 +100,15 @@ impl Checkpointer {
         let now = clock::unix_ms();
         let stats = PersistenceStats { last_ms: now, ..PersistenceStats::default() };
         let saved = CheckpointFile::open(&data_dir.join(FILE_NAME)).ok().flatten();
-        let saved = saved.iter().flat_map(|file| file.sections()).map(|section| section.position.applied.2).sum();
+        let positions = || saved.iter().flat_map(|file| file.sections()).map(|section| section.position);
+        let mut follow_up = FollowUp::default();
+        if positions().any(|position| position.cut.is_none()) {
+            follow_up.request(clock::boot_ns());
+        }
         let (flushes_begun, flushes_saved) = (flushes(), flushes());
         let state = Mutex::new(State {
             stats,
-            changes: (0, saved),
+            changes: (0, positions().map(|position| position.applied.2).sum()),
             tried_ms: now,
             superseded_ms: 0,
             again: false,
@@ -112,6 +119,7 @@ impl Checkpointer {
             held_at_cut: None,
             is_scheduled: false,
             postponed: (0, 0),
+            follow_up,
         });
         let (cluster, settings, node_stats) = (Arc::clone(cluster), Arc::clone(settings), Arc::clone(node_stats));
         Arc::new(Self { cluster, settings, node_stats, state })
@@ -185,6 +193,9 @@ impl Checkpointer {
             state.stats.since_ms = Some(state.tried_ms);
             (state.urgency, state.held_at_cut) = (urgency, held_at_cut);
             (state.flushes_begun, state.cut, state.postponed) = (coverage.flushes, None, (0, 0));
+            if cut.is_some() {
+                state.follow_up.note_cut();
+            }
             self.cluster.replicas().set_aborts_checkpoint(false);
             coverage.counters
         };
@@ -235,11 +246,12 @@ impl Checkpointer {
     }
 
     fn save(&self, before: (u64, u64), urgency: CheckpointUrgency, cut: Option<Cut>) -> Result<(), String> {
-        let begun_ns = clock::boot_ns();
+        let (begun_ns, has_cut) = (clock::boot_ns(), cut.is_some());
         let saved = self.cluster.replicas().save(&self.cluster.data_dir, &self.cluster.state(), urgency, cut);
         let seconds = (clock::boot_ns() - begun_ns) as f64 / 1e9;
         match saved {
             Ok(WrittenCheckpoint { bytes, is_coordinated }) => {
+                self.state.lock().follow_up.note_end(is_coordinated, clock::boot_ns());
                 self.end(Some(bytes), before);
                 let (seconds, mib) = (format!("{seconds:.1}"), bytes >> 20);
                 let background = urgency == CheckpointUrgency::Gentle;
@@ -251,11 +263,15 @@ impl Checkpointer {
                 state.stats.since_ms = None;
                 state.held_at_cut = None;
                 state.superseded_ms = clock::unix_ms();
+                state.follow_up.note_end(false, clock::boot_ns());
                 drop(state);
                 tracing::info!("the background checkpoint gives way to more urgent work, and is repeated later");
                 Err(error.to_string())
             }
             Err(error) => {
+                if has_cut {
+                    self.state.lock().follow_up.note_end(false, clock::boot_ns());
+                }
                 self.end(None, before);
                 tracing::error!(%error, "the items cannot be saved; the previous checkpoint is kept");
                 Err(error.to_string())
@@ -390,6 +406,7 @@ impl Checkpointer {
             let request = retention.request();
             if !may_try || !(is_flushed || is_due || request.is_some() || self.wal_needs_checkpoint(&stats, is_awaited))
             {
+                self.follow_up().await;
                 continue;
             }
             let is_urgent = is_awaited || request == Some(CheckpointUrgency::Fast);

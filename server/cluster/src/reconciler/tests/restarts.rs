@@ -241,6 +241,37 @@ async fn the_most_recent_disk_starts_the_generation() {
     assert_eq!(begun.partitions[1].voters, [replica(1, 2)]);
 }
 
+/// Each row has the cuts of both partitions on node 1, and that of a later state of the second one on node 2.
+#[tokio::test]
+async fn a_loss_may_tear_transactions_unless_all_partitions_continue_from_one_cut() {
+    for (first, later, may_tear) in [
+        (&[Some(7), Some(7)][..], None, false),
+        (&[], None, false),
+        (&[Some(7), Some(7)], Some(None), true),
+        (&[Some(7), Some(7)], Some(Some(8)), true),
+        (&[Some(7)], None, true),
+        (&[None, None], None, true),
+    ] {
+        let saved = |partition, index, cut| {
+            (PartitionId(partition), Position { generation: 1, applied: (1, 1, index), cut, ..Position::default() })
+        };
+        let leader = leader(with_restarted(3), []);
+        let disks = [
+            (0..).zip(first).map(|(partition, cut)| saved(partition, 70, *cut)).collect(),
+            Vec::from_iter(later.map(|cut| saved(1, 80, cut))),
+            Vec::new(),
+        ];
+        leader.saved.lock().extend((1..).map(NodeNo).zip(disks.map(Some)));
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        let mut state = (*leader.state()).clone();
+        assert_eq!((state.losses(), state.may_have_partial_transactions), (2, may_tear), "{first:?}, {later:?}");
+        for (count, is_left) in [(1, may_tear), (2, false)] {
+            state.apply(Command::AcknowledgeLosses { count }).unwrap();
+            assert_eq!(state.may_have_partial_transactions, is_left);
+        }
+    }
+}
+
 /// The power has failed during a split. Each row has the generation, epoch and index of both partitions on node 1,
 /// which has the latest state of all keys, and on node 2.
 #[tokio::test]

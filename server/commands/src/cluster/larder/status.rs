@@ -108,6 +108,9 @@ pub struct Status {
     /// How often a partition may have lost writes since `larder acknowledge`.
     #[serde(default)]
     pub losses: u64,
+    /// Whether those losses may have left parts of distributed transactions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_have_partial_transactions: bool,
     /// Missing with a write-ahead log, and while a node does not report its checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<RecoveryPoint>,
@@ -299,6 +302,7 @@ impl Status {
             hit_forecast: HitForecast::sum(cluster.loads.values().filter_map(|load| load.report.hit_forecast.as_ref())),
             settings: cluster.settings,
             losses: cluster.losses,
+            may_have_partial_transactions: cluster.may_have_partial_transactions,
             recovery_point: cluster.recovery_point,
             untouched: cluster.untouched,
         }

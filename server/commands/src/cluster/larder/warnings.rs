@@ -155,9 +155,13 @@ impl Status {
         }
         if self.losses > 0 {
             let (losses, advice) = (self.losses, self.command("acknowledge"));
+            let parts = match self.may_have_partial_transactions {
+                true => "Transactions, scripts and commands on keys of several partitions may have survived in part. ",
+                false => "",
+            };
             warnings.push(format!(
                 "acknowledged writes may be lost: partitions have restarted empty or from an older state ({losses} in all). \
-                 {advice} ends this warning"
+                 {parts}{advice} ends this warning"
             ));
         }
         warnings.extend(self.upgrade());

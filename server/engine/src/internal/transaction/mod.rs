@@ -30,6 +30,15 @@ use larder_base::ids::PartitionId;
 use larder_keyspace::transactions::{self, Conditions, LockMode, TransactionId, Verdict};
 use larder_keyspace::{ExpiryOutcome, Keyspace, key_history};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, scan};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+static HAS_APPLIED_WRITES: AtomicBool = AtomicBool::new(false);
+
+/// Whether a replica in this process has applied its part of a distributed write. The node that has coordinated it may
+/// be gone.
+pub fn has_applied_writes() -> bool {
+    HAS_APPLIED_WRITES.load(Relaxed)
+}
 
 pub(super) const MALFORMED: CommandError = CommandError::text("ERR malformed step of a transaction");
 /// The reply to a step that needs a lock which has been released, because the transaction was aborted.
@@ -263,6 +272,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         reply.raw(RELEASED);
         return Ok(());
     };
+    if !(lock.program.is_empty() && args[2].is_empty() || has_applied_writes()) {
+        HAS_APPLIED_WRITES.store(true, Relaxed);
+    }
     key_history::begin_group(&mut context.keyspace, Some(id));
     context.keyspace.transactions_mut().set_arrived(lock.staged);
     program::apply(context, lock.conditions, &lock.program);
