@@ -247,47 +247,42 @@ fn coordinated(cluster: &Cluster) -> Vec<Option<usize>> {
     (0..cluster.len()).map(count).collect()
 }
 
-#[test]
-fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
-    for (nodes, replicas, is_periodic) in [(4, "3", false), (2, "1", true)] {
-        let mut cluster = spread(nodes, &["--replicas", replicas, "--save", "3600 1"]);
-        fill(&mut cluster[0].connect().unwrap(), 200, 10_000);
-        let transfers = Transfers::start(&cluster.addresses());
-        if is_periodic {
-            assert_eq!(
-                cluster[1].connect().unwrap().command(&[b"CONFIG", b"SET", b"save", b"5 1"]).unwrap().text(),
-                "OK"
-            );
-        }
-        wait_until("all nodes have the same checkpoint", LIMIT, || {
-            if !is_periodic {
-                assert_eq!(cluster[1].ask("SAVE").text(), "OK");
-            }
-            let counts = coordinated(&cluster);
-            counts.iter().all(|count| count.is_some() && *count == counts[0]).then_some(()).ok_or(format!("{counts:?}"))
-        });
-        kill_all(&mut cluster);
-        drop(transfers);
-        restart(&mut cluster, &format!("{nodes} nodes"));
-    }
-}
-
 /// Waits until each of the first `nodes` has written a coordinated checkpoint after `change`, and none is writing.
-fn follow_up(cluster: &mut Cluster, nodes: usize, change: impl FnOnce(&mut Cluster)) {
+fn until_coordinated(cluster: &mut Cluster, nodes: usize, change: impl FnOnce(&mut Cluster)) {
     let count = |cluster: &Cluster, node: usize| cluster[node].log().matches("coordinated=true").count();
+    let is_idle = |cluster: &Cluster| {
+        let mut running = (0..nodes).filter(|node| cluster[*node].pid().is_some());
+        running.all(|node| cluster[node].say("INFO persistence").contains("rdb_bgsave_in_progress:0"))
+    };
+    wait_until("earlier checkpoints end", LIMIT, || is_idle(cluster).then_some(()).ok_or("they do not"));
     let before = Vec::from_iter((0..nodes).map(|node| count(cluster, node)));
     change(cluster);
     wait_until("a coordinated checkpoint follows", LIMIT * 2, || {
         let counts = coordinated(cluster);
         let has_followed = (0..nodes).all(|node| counts[node] > Some(before[node]));
-        let is_idle = |node: usize| cluster[node].say("INFO persistence").contains("rdb_bgsave_in_progress:0");
-        (has_followed && (0..nodes).all(is_idle)).then_some(()).ok_or(format!("{counts:?} after {before:?}"))
+        (has_followed && is_idle(cluster)).then_some(()).ok_or(format!("{counts:?} after {before:?}"))
     });
 }
 
 fn kill_all(cluster: &mut Cluster) {
     (0..cluster.len()).for_each(|node| cluster[node].signal(Signal::KILL));
     (0..cluster.len()).for_each(|node| cluster[node].kill());
+}
+
+#[test]
+fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
+    for (nodes, replicas, is_periodic) in [(4, "3", false), (2, "1", true)] {
+        let mut cluster = spread(nodes, &["--replicas", replicas, "--save", "3600 1"]);
+        fill(&mut cluster[0].connect().unwrap(), 200, 10_000);
+        let transfers = Transfers::start(&cluster.addresses());
+        let command: &[&[u8]] = if is_periodic { &[b"CONFIG", b"SET", b"save", b"5 1"] } else { &[b"SAVE"] };
+        until_coordinated(&mut cluster, nodes, |cluster| {
+            assert_eq!(cluster[1].connect().unwrap().command(command).unwrap().text(), "OK");
+        });
+        kill_all(&mut cluster);
+        drop(transfers);
+        restart(&mut cluster, &format!("{nodes} nodes"));
+    }
 }
 
 /// The node that restarts has coordinated all transactions.
@@ -298,9 +293,9 @@ fn a_crash_of_all_nodes_after_the_restart_of_one_tears_no_transaction() {
     assert_eq!(cluster[3].ask("SAVE").text(), "OK");
     transfers.progress();
     drop(transfers);
-    follow_up(&mut cluster, 3, |cluster| _ = cluster[3].stop(LIMIT));
+    until_coordinated(&mut cluster, 3, |cluster| _ = cluster[3].stop(LIMIT));
     let transfers = Transfers::start(&cluster.addresses());
-    follow_up(&mut cluster, 4, |cluster| {
+    until_coordinated(&mut cluster, 4, |cluster| {
         cluster[3].start_again();
         cluster.wait_ready();
     });
